@@ -18,7 +18,7 @@ from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
 from map_reduce.client.formatting import format_missing_nodes, printable, short_id
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.submission import SubmittedJob
+from map_reduce.client.launch import find_submitted
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
 from map_reduce.pipeline.handle import PipelineHandle
@@ -144,15 +144,10 @@ def _open_results(
                 f"the cluster runs Python {access.python}, and this is Python {PYTHON}; results "
                 "can be read only with an equal minor version"
             )
-        submitted = SubmittedJob(status.job_id, status.master)
-        job: JobHandle | PipelineHandle[Any]
-        job = JobHandle(access, submitted, status.name, show_progress=None)
+        submitted, status = find_submitted(access, status.job_id)
+        handle_type = PipelineHandle if status.progress.stages else JobHandle
+        job = handle_type(access, submitted, status.name, show_progress=None)
         job.hold()  # never let go, so fetching does not delete the results
-        if status.progress.phase == "waiting":  # only a master knows whether it has stages
-            job.wait()
-        if status.progress.stages or job.progress.stages:
-            job = PipelineHandle(access, submitted, status.name, show_progress=None)
-            job.hold()
         yield job
 
 

@@ -6,8 +6,11 @@ import argparse
 import json
 from typing import Any
 
+import msgspec
+
 from map_reduce.client.cluster.status import ClusterStatus, cluster_status
 from map_reduce.client.formatting import address_column_width, format_missing_nodes, format_phase
+from map_reduce.client.progress import format_position, list_stages
 from map_reduce.messages import JobLine, NodeStatus
 
 SMALL_RING_WARNINGS = {
@@ -63,6 +66,7 @@ def _job(node: NodeStatus, job: JobLine) -> dict[str, Any]:
         "elapsed_s": round(progress.elapsed_s, 3),
         "counters": dict(job.counters),
         "skipped": job.skipped,
+        "stages": msgspec.to_builtins(list_stages(progress)),
     }
 
 
@@ -102,7 +106,8 @@ def status_text(status: ClusterStatus) -> str:
             f"{job.job_id[:32]:<34}{job.name[:19]:<20}{format_phase(line['phase']):<11}{tasks:>10}"
             f"{line['records']:>12,}"
         )
-        counted = [f"{name} {count:,}" for name, count in job.counters]
+        counted = [format_position(list_stages(job.progress))] if job.progress.stages else []
+        counted += [f"{name} {count:,}" for name, count in job.counters]
         counted += [f"left out {job.skipped:,}"] if job.skipped else []
         if job.waiting_for:
             counted.append(f"waits for {format_missing_nodes(job.waiting_for, here)}")

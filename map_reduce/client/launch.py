@@ -27,6 +27,9 @@ else:  # only for estimates
     explain = LazyModule("map_reduce.client.explain")
     sampling = LazyModule("map_reduce.client.inputs.sampling")
 
+NEW_MASTER_S_MAX = 5.0
+"""How long a client that attaches waits for a new master to read the job's specification."""
+
 
 def start_job(
     access: Session, job: Job, data: Any, *, show_progress: bool | None, keeper: object
@@ -55,8 +58,15 @@ def start_job(
 
 
 def find_submitted(access: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
-    """Return a job that the cluster already has, with its status."""
-    status = JobPoller(access, job_id, None).status()
+    """Return a job that the cluster already has, with its status.
+
+    A new master knows neither the job's name nor its stages until it has read the specification,
+    so this waits a moment for that.
+    """
+    poller = JobPoller(access, job_id, None)
+    status = poller.status()
+    if status.progress.phase == "waiting" and not (status.name or status.waiting_for):
+        status = poller.status(hold_s=NEW_MASTER_S_MAX, begun=False)
     return SubmittedJob(job_id, status.master), status
 
 

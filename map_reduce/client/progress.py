@@ -77,11 +77,11 @@ def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
 
 
 def format_position(stages: Sequence[StageInfo]) -> str:
-    """Return "stage 2 of 4", or "4 stages" if all are done; "" if there are no stages."""
+    """Return "stage 2 of 4", or "4 stages" if none has begun or all are done; "" without any."""
     stage = current_stage(stages)
     if stage is None:
         return ""
-    if stage.state in ("done", "skipped"):
+    if stage.state in ("done", "skipped") or stages[0].state == "waiting":
         return f"{len(stages)} stage{'s' if len(stages) > 1 else ''}"
     return f"stage {stage.number} of {len(stages)}"
 

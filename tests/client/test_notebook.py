@@ -59,6 +59,21 @@ def total(key: str, values: list[int]) -> int:
     return sum(values)
 
 
+def test_a_pipeline_shows_its_stages_and_its_items(notebook: Notebook) -> None:
+    with ServerInterface(slots=1, quiet=True, progress=False) as server:
+        job = server.read([{"<i>": "a"}] * 3).count_by("<i>").sort().start()
+        job.wait(WAIT_S)
+        job._ipython_display_()
+        job.result(WAIT_S)
+        job._ipython_display_()
+    assert len(notebook.outputs) == 2
+    for output in notebook.outputs:
+        html = output["text/html"]
+        assert "<tr><td>3</td><td>done</td>" in html
+        assert "count_by(&#x27;&lt;i&gt;&#x27;)" in html
+        assert "<tr><th>item</th></tr><tr><td>(&#x27;a&#x27;, 3)</td></tr>" in html
+
+
 def test_a_job_shows_its_results_and_user_text_stays_text(notebook: Notebook) -> None:
     with ServerInterface(slots=1, quiet=True, progress=False) as server:
         job = server.startup([str(n) for n in range(20)], tagged, total, name="<u>")

@@ -110,6 +110,30 @@ def test_a_job_is_watched_until_its_end(browser: Any, script: Any, tmp_path: Pat
     assert job.result() == {EVIL: 0}
 
 
+def test_a_pipeline_is_watched_until_a_later_stage_fails(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    counts = script.read([{EVIL: str(pipe)}]).count_by(EVIL)
+    counts.map(lambda pair: int(Path(pair[0]).read_text())).sort().start("three stages")
+    with opened(browser, script.dashboard()) as page:
+        page.get_by_role("link", name="three stages").filter(has_text="stage 2 of 3").click()
+        page.locator(".stages .state.map").wait_for()
+        assert page.locator(".stages .state").all_inner_texts() == ["done", "mapping", "waiting"]
+        fits(page)
+        pipe.with_name("text").write_text("no number")
+        with pipe.open("w") as first_attempt:
+            pipe.with_name("text").replace(pipe)  # for the second attempt
+            first_attempt.write("no number")
+        page.locator(".stages .state.failed").wait_for()
+        assert page.locator(".stages .state").all_inner_texts() == ["done", "failed", "not run"]
+        assert page.locator(".failure .record").inner_text().startswith("in step 2, map(lambda)")
+        assert "<img" in page.locator(".stages").inner_text()
+        assert page.locator("main img").count() == 0
+        fits(page)
+
+
 def busy(number: int, item: str) -> list[tuple[str, int]]:
     """Long enough to be seen in a profile."""
     print(item)

@@ -14,7 +14,12 @@ import msgspec
 import pytest
 from guards import guard
 
-from map_reduce.jobs.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
+from map_reduce.jobs.history.entries import (
+    PAST_BYTES_MAX,
+    decode_entry,
+    encode_entry,
+    without_secrets,
+)
 from map_reduce.jobs.history.gossip import (
     NEWS_S,
     NEWS_SOON_S,
@@ -23,10 +28,17 @@ from map_reduce.jobs.history.gossip import (
     fetch_missed,
     fingers,
 )
-from map_reduce.jobs.history.store import CURRENT_FILE, LINE_BYTES_MIN, PREVIOUS_FILE, History
+from map_reduce.jobs.history.store import (
+    CURRENT_FILE,
+    LINE_BYTES_MIN,
+    LISTED_STAGES_MAX,
+    PREVIOUS_FILE,
+    History,
+)
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.messages import (
     PAST_JOBS_MAX,
+    STAGES_MAX,
     BadRecord,
     Failure,
     GetPastJobs,
@@ -34,6 +46,7 @@ from map_reduce.messages import (
     NewPastJobs,
     PastJob,
     Progress,
+    StageProgress,
     Tally,
 )
 from map_reduce.messages.identifiers import Address, Member
@@ -346,3 +359,39 @@ def test_news_reach_a_ring_by_its_fingers(count: int, most: int) -> None:
         rounds += 1
     assert len(list(fingers(ring[0], ring))) == most
     assert rounds <= most
+
+
+def pipeline(number: int, stage_name: str) -> PastJob:
+    stage = StageProgress(stage_name, "done", 1.0, 10**5, 10**5, 10**12, 10**12, 10**14, 1e4 / 3)
+    progress = Progress("done", stages=(stage,) * STAGES_MAX)
+    return msgspec.structs.replace(job(number), progress=progress)
+
+
+@pytest.mark.parametrize("letter", ["x", "𝔵", "\0"])
+def test_a_pipeline_with_many_long_names_keeps_its_stages_and_its_error(letter: str) -> None:
+    failure = Failure("MapError", "why " * 200)
+    line = encode_entry(msgspec.structs.replace(pipeline(1, letter * 80), failure=failure))
+    kept = decode_entry(line)
+    assert len(line) <= PAST_BYTES_MAX
+    assert (kept.name, kept.failure) == ("words", failure)
+    assert [stage.items for stage in kept.progress.stages] == [10**12] * STAGES_MAX
+    assert kept.progress.stages[0].name.startswith(letter)
+
+
+def test_a_command_that_is_too_long_is_left_out() -> None:
+    long = msgspec.structs.replace(job(1), command="x" * PAST_BYTES_MAX)
+    assert decode_entry(encode_entry(long)) == job(1)
+
+
+def test_the_names_of_stages_are_stored_without_secrets() -> None:
+    stored = without_secrets(pipeline(1, "count_by('https://me:hunter2@host/a?b=c')"))
+    assert stored.progress.stages[0].name == "count_by('https://host/a?…')"
+
+
+def test_pages_of_long_pipelines_are_short(tmp_path: Path) -> None:
+    kept = history(tmp_path)
+    for number in range(20):
+        kept.note(pipeline(number, "map"))
+    page = kept.list_jobs(ListPastJobs(math.inf, "", ""))
+    assert page.more
+    assert len(page.lines) * STAGES_MAX == LISTED_STAGES_MAX

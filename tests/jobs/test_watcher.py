@@ -28,6 +28,9 @@ from map_reduce.messages import (
     JobsWatched,
     NoJob,
     Progress,
+    Stage,
+    StageInput,
+    StagePlan,
     WatchJobs,
 )
 from map_reduce.messages.identifiers import Address, Member
@@ -53,7 +56,7 @@ class Me(NamedTuple):
 class World:
     """The driver, the clock and the store of one watcher, and all that it hears."""
 
-    def __init__(self) -> None:
+    def __init__(self, plan: StagePlan | None = None) -> None:
         self.now = 100.0
         self.lease = Lease(1, MASTER, LEASE_S, JobState().encode())
         self.version = 1
@@ -77,6 +80,7 @@ class World:
             input_bytes=0,
             python="",
             submitted_at_s=0.0,
+            plan=plan,
         )
         self.spec = msgspec.msgpack.encode(spec)
         around = MasterContext(
@@ -283,3 +287,12 @@ def test_a_cancelled_job_waits_for_its_record(world):
     world.readable = True
     world.rounds(1)
     assert JobState.decode(world.lease.payload).cancel == "cancelled"
+
+
+def test_a_pipeline_without_a_master_has_its_stages():
+    world = World(
+        StagePlan((Stage("count", (StageInput(),)), Stage("sort", (StageInput(1),))), (0,), 1)
+    )
+    world.rounds(LEASE_S)
+    stages = world.watcher.status(GetJob(JOB)).progress.stages
+    assert [stage.name for stage in stages] == ["count", "sort"]

@@ -1,0 +1,96 @@
+"""The stages of a pipeline in its progress, its bar, its table and its advice."""
+
+from __future__ import annotations
+
+import pickle
+
+import pytest
+
+from map_reduce.client.dashboard.time_left import time_left
+from map_reduce.client.explain import explain_measured
+from map_reduce.client.progress import JobProgress, format_position, list_stages
+from map_reduce.client.progress_bar import bar_html
+from map_reduce.client.stage_table import format_stage_lines
+from map_reduce.jobs.scheduling.stage_totals import summarize
+from map_reduce.messages import Figures, Progress, Spread, Stage, StageProgress
+
+SMALL_SIDE = StageProgress("right side", "done", 1.0, 1, 1, 50, 50, 0, 0.1, is_broadcast=True)
+SKIPPED = StageProgress("join", "skipped", 1.0)
+SHUFFLED = StageProgress("count", "done", 1.0, 12, 12, 8000, 7, 43_200, 2.0)
+
+
+def joining(done, *later):
+    """A broadcast join whose large side has taken 100 s for this share."""
+    probe = StageProgress("probe", "map", done, 1, 10, 1000, elapsed_s=100.0)
+    return Progress(
+        "map",
+        input_bytes_done=round(1000 * done),
+        input_bytes_total=1000,
+        elapsed_s=100.1,
+        stages=(SMALL_SIDE, SKIPPED, SKIPPED, probe, *later),
+    )
+
+
+def test_the_progress_of_a_pipeline_is_still_a_tuple_of_nine():
+    progress = JobProgress.of(joining(0.5))
+    assert len(progress) == 9
+    assert JobProgress(*progress) == progress
+    assert (JobProgress(*progress).stages, JobProgress(*progress).stage) == ((), None)
+    assert [stage.state for stage in progress.stages] == ["done", "skipped", "skipped", "map"]
+    assert pickle.loads(pickle.dumps(progress)).stage.name == "probe"
+    assert repr(progress).startswith("JobProgress(phase='map'")
+
+
+def test_small_and_skipped_stages_do_not_fill_the_bar():
+    fractions = [joining(done).fraction for done in (0.0, 0.5, 1.0)]
+    assert fractions == pytest.approx([0.25, 0.625, 1.0])
+
+
+def test_a_stage_without_a_shuffle_keeps_no_share_for_reducing():
+    half = Progress("map", 1, 2, input_bytes_done=50, input_bytes_total=100)
+    assert summarize(Stage("map", ()), half, None).fraction == 0.5
+    assert summarize(Stage("count", (), is_map_only=False), half, None).fraction == 0.375
+
+
+def test_the_time_left_is_that_of_the_current_stage():
+    last, earlier = joining(0.2), joining(0.2, StageProgress("sort"))
+    assert JobProgress.of(last).remaining_s == pytest.approx(400)
+    assert JobProgress.of(earlier).remaining_s is None
+    assert "stage 4 of 4, map, 0 records, 100 s, about 400 s left<" in bar_html(
+        "", JobProgress.of(last)
+    )
+    assert "about 400 s left in this stage" in bar_html("", JobProgress.of(earlier))
+    low_s, high_s = time_left(earlier, [])
+    assert 200 < low_s < 400 < high_s < 800
+    assert time_left(joining(0.001), []) is None
+
+
+def test_a_job_without_a_master_is_not_said_to_be_in_its_first_stage():
+    stages = list_stages(Progress(stages=(StageProgress("a"), StageProgress("b"))))
+    assert format_position(stages) == "2 stages"
+
+
+def test_the_table_of_a_failed_pipeline():
+    failed = StageProgress("map(\x1b)", "failed", 0.1, 1, 4, 3, elapsed_s=0.5)
+    stages = (SMALL_SIDE, SKIPPED, SHUFFLED, failed, StageProgress("sort"))
+    assert format_stage_lines(list_stages(Progress("failed", stages=stages))) == [
+        "stage  state       tasks  records in  items out  shuffled    time  steps",
+        "    1  broadcast       1          50         50            100 ms  right side",
+        "    2  skipped                                                     join",
+        "    3  done           12       8,000          7   43.2 kB     2 s  count",
+        "    4  failed     1 of 4           3                       500 ms  map(?)",
+        "    5  not run                                                     sort",
+    ]
+
+
+def test_advice_does_not_compare_the_tasks_of_different_stages():
+    figures = Figures(map_s=Spread(10, 20.0, 0.1, 15.0), partition_bytes=Spread(16, 1e8, 1e3, 9e7))
+
+    def advice(*stages):
+        return explain_measured(figures, Progress("done", stages=stages), combines=None).advice
+
+    assert len(advice()) == len(advice(SHUFFLED)) == 2
+    assert advice(SHUFFLED, SHUFFLED) == ()
+    (skew,) = advice(SMALL_SIDE, SKIPPED, SHUFFLED)
+    assert skew.startswith("in stage 3, one partition has 90%")
+    assert "combiner" not in skew
