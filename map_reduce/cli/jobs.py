@@ -146,6 +146,7 @@ def _open_results(
             )
         submitted, status = find_submitted(access, status.job_id)
         handle_type = PipelineHandle if status.progress.stages else JobHandle
+        job: JobHandle | PipelineHandle[Any]
         job = handle_type(access, submitted, status.name, show_progress=None)
         job.hold()  # never let go, so fetching does not delete the results
         yield job

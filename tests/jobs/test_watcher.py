@@ -293,6 +293,7 @@ def test_a_pipeline_without_a_master_has_its_stages():
     world = World(
         StagePlan((Stage("count", (StageInput(),)), Stage("sort", (StageInput(1),))), (0,), 1)
     )
+    world.watcher.status(GetJob(JOB))  # it reads the specification only when it is asked
     world.rounds(LEASE_S)
     stages = world.watcher.status(GetJob(JOB)).progress.stages
     assert [stage.name for stage in stages] == ["count", "sort"]

@@ -35,7 +35,7 @@ from map_reduce.util.user_folders import state_folder
 JOBS_MAX = 50
 """Jobs whose functions are kept."""
 
-_CALLERS = ("map_reduce.cli", "map_reduce.client.history")
+_CALLERS = ("map_reduce.cli", "map_reduce.client.history", "map_reduce.pipeline.tasks")
 """The packages whose frames come before the user's function in a traceback."""
 
 BYTES_MAX = 16 << 20
