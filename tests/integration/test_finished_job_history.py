@@ -77,7 +77,7 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
     assert main(["logs", failed.id[:20]]) == 0
     assert "ran inside a script" in capsys.readouterr().err
     assert main(["jobs", "--scripts", "--json"]) == main(["show", "--json", done.id]) == 0
-    list_jobs, _, shown = capsys.readouterr().out.partition("]\n")
+    list_jobs, _, shown = capsys.readouterr().out.partition("\n]\n")
     assert [job["kept"] for job in json.loads(list_jobs + "]")] == [False, False]
     assert json.loads(shown)["name"] == "a\x1b[2J\nb"
 
