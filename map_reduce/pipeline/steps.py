@@ -43,11 +43,11 @@ class ItemStep(Step, frozen=True, eq=False):
 
 
 class ConcatStep(Step, frozen=True, eq=False):
-    pass
+    """Gives the items of its first input, and then those of its second."""
 
 
 class RebalanceStep(Step, frozen=True, eq=False):
-    pass
+    """Stores its items, so that the next steps are divided into tasks anew."""
 
 
 class GroupStep(Step, frozen=True, eq=False):
