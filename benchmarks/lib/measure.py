@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import json
 import os
+import resource
 import signal
 import statistics
 import subprocess
@@ -20,6 +21,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 BENCHMARKS = Path(__file__).resolve().parents[1]
 CONTENDERS = BENCHMARKS / "speed" / "contenders"
@@ -39,17 +41,33 @@ class Contender:
     around: Around = contextlib.nullcontext
 
 
+class Cost(NamedTuple):
+    """The processor time of all processes of a run, and the peak memory of the first process and of
+    the largest other one. A process starts with the peak of its parent."""
+
+    processor_s: float
+    script_bytes: int
+    worker_bytes: int
+
+
 @dataclass
 class Timings:
     """The results of a contender's runs."""
 
     times_s: list[float] = field(default_factory=list)
+    costs: list[Cost] = field(default_factory=list)
     digest: str = ""
     failure: str = ""
 
     @property
     def median_s(self) -> float:
         return statistics.median(self.times_s)
+
+    @property
+    def cost(self) -> Cost:
+        """The median of the processor times, and the highest peaks."""
+        seconds, scripts, workers = zip(*self.costs, strict=True)
+        return Cost(statistics.median(seconds), max(scripts), max(workers))
 
 
 def processors() -> int:
@@ -66,12 +84,25 @@ def digest_of(counts: Mapping[str, int]) -> str:
     return digest.hexdigest()[:16]
 
 
+def cost_so_far() -> Cost:
+    """Return the cost of this process and its ended children."""
+    unit = 1 if sys.platform == "darwin" else 1024
+    used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+    seconds = sum(each.ru_utime + each.ru_stime for each in used)
+    return Cost(seconds, *(each.ru_maxrss * unit for each in used))
+
+
 def report(counts: Mapping[str, int]) -> None:
-    """Print the digest; a contender calls this at its end."""
-    before = time.perf_counter()
-    digest = digest_of(counts)
+    """Print the digest and the cost; a contender calls this at its end."""
+    report_digest(lambda: digest_of(counts))
+
+
+def report_digest(compute: Callable[[], str]) -> None:
+    """Like :func:`report`, for a result with a digest of its own."""
+    cost, before = cost_so_far(), time.perf_counter()
+    digest = compute()
     hashing_s = time.perf_counter() - before
-    print(json.dumps({"digest": digest, "hashing_s": hashing_s}), flush=True)
+    print(json.dumps({"digest": digest, "hashing_s": hashing_s, "cost": cost}), flush=True)
 
 
 @contextlib.contextmanager
@@ -147,6 +178,7 @@ def compete(
                     record.failure = "its answer changed from one run to the next"
                 record.digest = reported["digest"]
                 record.times_s.append(took_s - reported["hashing_s"])
+                record.costs.append(Cost(*reported["cost"]))
             except (RuntimeError, ValueError, IndexError, KeyError) as error:
                 record.failure = str(error)
     return records

@@ -26,8 +26,6 @@ import json
 import multiprocessing
 import operator
 import os
-import resource
-import statistics
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -229,15 +227,6 @@ PEERS: dict[str, tuple[str, Callable[[str], dict[str, int]]]] = {
 """By name: the module that the peer needs, and its function."""
 
 
-def cost() -> tuple[float, float]:
-    """Return the processor time of this process and its ended children, and the megabytes of the
-    largest."""
-    unit = 1 if sys.platform == "darwin" else 1024
-    used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-    seconds = sum(each.ru_utime + each.ru_stime for each in used)
-    return seconds, max(each.ru_maxrss for each in used) * unit / 1e6
-
-
 def compare(path: Path, rounds: int, env: dict[str, str], peers: dict[str, str]) -> bool:
     """Print the times; return whether all sums are equal.
 
@@ -255,12 +244,13 @@ def compare(path: Path, rounds: int, env: dict[str, str], peers: dict[str, str])
     for name, record in records.items():
         if record.failure:
             continue
-        costs = [json.loads(line) for line in Path(f"{path}.{name}").read_text().splitlines()]
-        medians = record.median_s, statistics.median(seconds for seconds, _ in costs)
+        cost = record.cost
+        medians = record.median_s, cost.processor_s
         yardstick = yardstick if any(yardstick) else medians
         ratios = [f"{value / other:.2f}" for value, other in zip(medians, yardstick, strict=True)]
         times = [f"{seconds:.1f}" for seconds in medians]
-        rows.append((name, times[0], ratios[0], times[1], ratios[1], f"{max(costs)[1]:.0f} MB"))
+        largest = f"{max(cost.script_bytes, cost.worker_bytes) / 1e6:.0f} MB"
+        rows.append((name, times[0], ratios[0], times[1], ratios[1], largest))
     head = (path.name, "seconds", "ratio", "processor s", "ratio", "largest")
     measure.print_table(head, rows)
     if len({record.digest for record in records.values() if not record.failure}) > 1:
@@ -291,8 +281,6 @@ def main() -> None:
     if arguments.contender:
         name, table = arguments.contender
         totals = (CONTENDERS[name] if name in CONTENDERS else PEERS[name][1])(table)
-        with open(f"{table}.{name}", "a") as costs:
-            costs.write(json.dumps(cost()) + "\n")
         measure.report(totals)
         return
     print(f"A column of {arguments.megabytes} MB, {arguments.rounds} rounds")
