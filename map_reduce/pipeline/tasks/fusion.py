@@ -44,7 +44,7 @@ AS_PAIRS = Chain(lambda pair: [pair], lambda pairs: pairs)
 
 AS_VALUES = Chain(lambda item: [(None, item)], lambda items: list(zip(repeat(None), items)))
 
-AS_KEYS = Chain(lambda key: [(key, 1)], lambda keys: list(zip(keys, repeat(1))))
+AS_KEYS = Chain(lambda key: [(key, 1)], lambda keys: zip(keys, repeat(1)))
 
 
 def keyed_by(get_key: Callable[[], Any]) -> Chain:

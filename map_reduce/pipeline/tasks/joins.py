@@ -11,13 +11,12 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from itertools import count
+from collections.abc import Callable, Iterator
+from itertools import count, repeat
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PLAIN, canonical_form
 from map_reduce.pipeline.plan import (
     ItemKey,
@@ -27,7 +26,7 @@ from map_reduce.pipeline.plan import (
     RouteForJoin,
 )
 from map_reduce.pipeline.tasks.keys import KeyFunction, key_function
-from map_reduce.pipeline.tasks.side_inputs import read_sample
+from map_reduce.pipeline.tasks.side_inputs import JoinTable, read_sample
 from map_reduce.util.ordering import is_missing, is_nan
 
 RIGHT, LEFT = 0, 1
@@ -42,6 +41,8 @@ ITEMS_IN_MEMORY_MAX = 1 << 12
 
 _CELL = "\0a cell of a join"
 """The first element of the keys of cells."""
+
+_NO_MATCH: Any = object()
 
 ItemExpander = Callable[[Any], list[Any]]
 
@@ -87,22 +88,28 @@ def make_pairs(operation: KeyForJoin) -> ItemExpander:
     return pairs
 
 
-def make_probe(operation: ProbeBroadcast, table: Groups) -> ItemExpander:
+def make_probe(operation: ProbeBroadcast, table: JoinTable) -> ItemExpander:
     """Return the function that joins an item with the items in the table."""
-    get_key, find = join_key_function(operation.key), table.get
+    get_key, (first, later) = join_key_function(operation.key), table
     if operation.how in ("semi", "anti"):
         is_wanted = operation.how == "semi"
-        return lambda item: [item] if (get_key(item) in table) is is_wanted else []
-    unmatched: Sequence[None] = (None,) if operation.keeps_unmatched else ()
+        return lambda item: [item] if (get_key(item) in first) is is_wanted else []
+    is_left, unmatched = operation.is_left, None if operation.keeps_unmatched else _NO_MATCH
 
-    def with_rights(left: Any) -> list[Any]:
-        rights = find(get_key(left), unmatched)
-        return [(left, rights[0])] if len(rights) == 1 else [(left, right) for right in rights]
+    def probe(item: Any) -> list[Any]:
+        key = get_key(item)
+        other = first.get(key, unmatched)
+        if other is _NO_MATCH:
+            return []
+        if key in later:
+            return _pair_with_each(item, [other, *later[key]], is_left)
+        return [(item, other) if is_left else (other, item)]
 
-    def with_lefts(right: Any) -> list[Any]:
-        return [(left, right) for left in find(get_key(right), unmatched)]
+    return probe
 
-    return with_rights if operation.is_left else with_lefts
+
+def _pair_with_each(item: Any, others: list[Any], is_left: bool) -> list[Any]:
+    return list(zip(repeat(item), others) if is_left else zip(others, repeat(item)))
 
 
 def find_hot_keys(how: JoinKind, left: Path, right: Path, partitions: int) -> dict[Any, HotKey]:

@@ -4,20 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.util.gc_pause import gc_paused
 
 
-def read_table(path: Path) -> Groups:
-    """Return the items of stored (key, item) pairs by their keys."""
-    table = Groups()
+class JoinTable(NamedTuple):
+    """The items of one side of a join, by their keys.
+
+    Most keys have one item, and a list for each would cost memory and time.
+
+    Attributes:
+        first: the first item of each key.
+        later: the other items of the keys that have several.
+    """
+
+    first: dict[Any, Any]
+    later: dict[Any, list[Any]]
+
+
+def read_table(path: Path) -> JoinTable:
+    """Return the table of stored (key, item) pairs."""
+    first, later = table = JoinTable({}, {})
     with gc_paused():
         for keys, items in _read_lists(path):
-            table.take(keys, None, items)
+            for key, item in zip(keys, items, strict=True):
+                if key in first:
+                    later.setdefault(key, []).append(item)
+                else:
+                    first[key] = item
     return table
 
 
