@@ -123,6 +123,8 @@ def run_attempt(
             functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)
             gauge = gauge or MemoryGauge(spill_threshold(order.memory_mb_max, slots=1))
+            if functions.growth_bytes_max is not None:
+                gauge.limit_growth(functions.growth_bytes_max)
             return _Attempt(order, local, output, tracker, functions, counters, gauge, small).run()
     except UserCodeFailure as failure:
         failure.name_step(functions.step)

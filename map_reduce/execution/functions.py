@@ -38,6 +38,8 @@ class LoadedFunctions(NamedTuple):
             needed. A map task that has one shuffles nothing, and writes its pairs there.
         limit: such a task ends as soon as it has this many pairs.
         flattens: whether reduce returns any number of results for a key, as an iterable.
+        growth_bytes_max: the task spills when its data takes this much memory, even if there is
+            room for more.
     """
 
     map: Callable[[Any, Any], Any]
@@ -49,6 +51,7 @@ class LoadedFunctions(NamedTuple):
     open_writer: Callable[[Path, bool], ResultWriter] | None = None
     limit: int | None = None
     flattens: bool = False
+    growth_bytes_max: int | None = None
 
 
 def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedFunctions:

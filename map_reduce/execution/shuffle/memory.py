@@ -13,6 +13,8 @@ the limit is at least one step (``STEP_SHARE``) above the memory in use then.
 The limit is a share of the machine, but other programs can need more than their share: several
 nodes, a browser. So if little memory is left on the machine, a process that has grown by a step
 writes to disk too.
+
+Work that gains nothing from more memory asks for a lower limit (``limit_growth``).
 """
 
 from __future__ import annotations
@@ -59,6 +61,10 @@ class SpillGauge(Protocol):
     bound_bytes: int
     """How much memory the process can use before it spills."""
 
+    def limit_growth(self, growth_bytes_max: int) -> None:
+        """Lower the limit to this much more than the process needs by itself, with its modules.
+        Call it before the first check."""
+
     def is_over(self) -> bool:
         """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
 
@@ -95,12 +101,18 @@ class MemoryGauge:
         self._is_short = is_short or is_machine_low_on_memory
         self._checks = 0
         self._unmeasured_bytes = 0
-        self._step_bytes = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
-        self.bound_bytes = bound_bytes
+        self._set_bound(bound_bytes)
         self._baseline_bytes = self._latest_bytes = self._spill_bytes_min = (
             self._spill_bytes
         ) = -1  # not measured yet
+
+    def _set_bound(self, bound_bytes: int) -> None:
+        self.bound_bytes = bound_bytes
+        self._step_bytes = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
         self._share = 1.0 / max(1, bound_bytes)
+
+    def limit_growth(self, growth_bytes_max: int) -> None:
+        self._set_bound(min(self.bound_bytes, _measure_once(self._measure) + growth_bytes_max))
 
     def is_over(self) -> bool:
         self._latest_bytes = used_bytes = self._measure()
@@ -141,6 +153,9 @@ class UnboundedGauge:
     """A gauge that never asks for a write to disk."""
 
     bound_bytes = sys.maxsize
+
+    def limit_growth(self, growth_bytes_max: int) -> None:
+        pass
 
     def is_over(self) -> bool:
         return False
@@ -211,6 +226,14 @@ def choose_memory_probe() -> Callable[[], int]:
         return lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
     page = os.sysconf("SC_PAGE_SIZE")
     return lambda: read_resident_pages() * page
+
+
+@functools.cache
+def _measure_once(measure: Callable[[], int]) -> int:
+    """The memory in use at the first call. Later it would include the gaps that tasks have left,
+    and a limit that follows from it would rise with each task."""
+    trim_heap()
+    return measure()
 
 
 @functools.cache

@@ -25,6 +25,11 @@ PARTITION_INPUT_BYTES = 16 << 20
 """At least one partition for this much input."""
 
 
+STORED_PARTITION_BYTES = 4 << 20
+"""The same for the stored items of a join or a sort. All of them reach the reduce tasks, where they
+take about ten times as much memory."""
+
+
 PARTITIONS_MAX = 4096
 
 
@@ -56,14 +61,16 @@ REDUCE_TASK_BYTES_MAX = 256 << 20
 end long before their time limit, and little is lost with each."""
 
 
-def partitions_for(splits: int, slots: int, input_bytes: int) -> int:
+def partitions_for(
+    splits: int, slots: int, input_bytes: int, partition_bytes: int = PARTITION_INPUT_BYTES
+) -> int:
     """The number of partitions of a job.
 
     ``input_bytes`` is 0 if unknown.
     """
     if not splits:
         return 1
-    wanted = max(PARTITIONS_PER_SLOT * slots, -(-input_bytes // PARTITION_INPUT_BYTES))
+    wanted = max(PARTITIONS_PER_SLOT * slots, -(-input_bytes // partition_bytes))
     return max(1, min(wanted, PARTITIONS_MAX, CELLS_MAX // splits))
 
 

@@ -23,7 +23,11 @@ import msgspec
 
 from map_reduce.jobs.scheduling import stage_totals
 from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.partitioning import partitions_for
+from map_reduce.jobs.scheduling.partitioning import (
+    PARTITION_INPUT_BYTES,
+    STORED_PARTITION_BYTES,
+    partitions_for,
+)
 from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
 from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
 from map_reduce.messages import (
@@ -96,9 +100,9 @@ class StageSequence:
         stored = compress(inputs, (read.stage for read in stage.inputs))
         self._stored_input = stage_totals.InputSize.of(chain.from_iterable(stored))
         input_bytes = sum(map(get_split_bytes, splits))
-        partitions = (
-            1 if stage.is_map_only else partitions_for(len(splits), plan.slots, input_bytes)
-        )
+        each_bytes = STORED_PARTITION_BYTES if stage.samples else PARTITION_INPUT_BYTES
+        shuffled = partitions_for(len(splits), plan.slots, input_bytes, each_bytes)
+        partitions = 1 if stage.is_map_only else shuffled
         tasks = StageTasks(
             self.number,
             stage.is_map_only,

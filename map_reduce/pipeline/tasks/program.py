@@ -17,6 +17,10 @@ from map_reduce.pipeline.tasks.fusion import Chain
 from map_reduce.pipeline.tasks.keys import frozen, key_function
 from map_reduce.pipeline.tasks.side_inputs import read_table
 
+SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
+"""The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
+no faster with more."""
+
 _Value = TypeVar("_Value")
 
 
@@ -93,6 +97,8 @@ class _StageProgram:
             functions = LoadedFunctions(
                 mapper, reducers.first, None, open_writer=_choose_writer(output), limit=limit
             )
+        if isinstance(output, plan.JoinGroups | plan.SortGroups):
+            functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
         return functions._replace(step=output.label if output.label.text else None)
 
     def _shuffle_functions(
