@@ -392,7 +392,7 @@ class Pipeline(Generic[T_co]):
         """Return the stages that would run, and what is fused, combined or broadcast in each."""
         return explain.describe_plan(self._plan("collect()", plan.StoreItems()))
 
-    def _apply(self, name: str, operation: plan.Operation) -> Pipeline[Any]:
+    def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)
 
     def _then(
@@ -410,10 +410,10 @@ class Pipeline(Generic[T_co]):
             options = merge_options(options, other._options)
         return Pipeline(self._runner, kind(name, find_user_line(), tuple(inputs), *fields), options)
 
-    def _plan(self, action: str, output: plan.Output) -> Planned:
+    def _plan(self, action: str, output: plan.StageOutput) -> Planned:
         return plan_pipeline(self._step, steps.Step(action, find_user_line(), ()), output)
 
-    def _run(self, action: str, output: plan.Output, name: str = "") -> PipelineHandle[Any]:
+    def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
         return self._runner.start(self._plan(action, output), self._options, name)
 
     def _best(

@@ -66,17 +66,17 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 """Operations that belong to the output of their stage."""
 
 
-def _describe_operations(operations: list[plan.Operation]) -> str:
+def _describe_operations(operations: list[plan.ItemOperation]) -> str:
     names = ", ".join(_name(operation) for operation in operations)
     return f"fused: {names}" if len(operations) > 1 else names
 
 
-def _name(part: plan.Operation | plan.Output) -> str:
+def _name(part: plan.ItemOperation | plan.StageOutput) -> str:
     name = part.label.text.rpartition(" at ")[0]
     return name.partition(", ")[2] if name.startswith("step ") else name
 
 
-def _describe_output(output: plan.Output, is_last: bool) -> str:
+def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
     if isinstance(output, plan.StorePairs):
         return f"store with the keys of {_name(output)}"
     if not isinstance(output, plan.Shuffle):

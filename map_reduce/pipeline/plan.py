@@ -25,13 +25,13 @@ JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
 UNLABELLED = StepLabel(-1, "")
 
 
-class Operation(msgspec.Struct, frozen=True, kw_only=True):
+class ItemOperation(msgspec.Struct, frozen=True, kw_only=True):
     """Something that is done with each item. The planner gives it the label of its step."""
 
     label: StepLabel = UNLABELLED
 
 
-class MapItems(Operation, frozen=True):
+class MapItems(ItemOperation, frozen=True):
     function: Callable[[Any], Any]
 
 
@@ -39,20 +39,20 @@ def drop_contents(item: Any) -> None:
     """Replaces a group that is only counted, since it can be too large to store as one item."""
 
 
-class FilterItems(Operation, frozen=True):
+class FilterItems(ItemOperation, frozen=True):
     function: Callable[[Any], Any]
 
 
-class FlatMapItems(Operation, frozen=True):
+class FlatMapItems(ItemOperation, frozen=True):
     function: Callable[[Any], Any]
 
 
-class MapBatches(Operation, frozen=True):
+class MapBatches(ItemOperation, frozen=True):
     function: Callable[[list[Any]], Any]
     size: int
 
 
-class SampleItems(Operation, frozen=True):
+class SampleItems(ItemOperation, frozen=True):
     """``depth``: how many samples come before it, so that those with one seed are independent."""
 
     fraction: float
@@ -60,7 +60,7 @@ class SampleItems(Operation, frozen=True):
     depth: int = 0
 
 
-class KeyItems(Operation, frozen=True):
+class KeyItems(ItemOperation, frozen=True):
     """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
     "count" it makes only the key."""
 
@@ -68,13 +68,13 @@ class KeyItems(Operation, frozen=True):
     purpose: Literal["group", "count", "distinct", "sort", "top"]
 
 
-class NumberTies(Operation, frozen=True):
+class NumberTies(ItemOperation, frozen=True):
     """Prepares stored (key, item) pairs for the shuffle of a sort."""
 
     reverse: bool
 
 
-class JoinOperation(Operation, frozen=True):
+class JoinOperation(ItemOperation, frozen=True):
     """An operation on the items of one side of a join."""
 
     how: JoinKind
@@ -110,43 +110,43 @@ class Feed(msgspec.Struct, frozen=True):
     """An input of a stage, and the operations that run on its items, fused into one function."""
 
     input: StageInput
-    operations: tuple[Operation, ...] = ()
+    operations: tuple[ItemOperation, ...] = ()
 
 
-class Output(msgspec.Struct, frozen=True, kw_only=True):
+class StageOutput(msgspec.Struct, frozen=True, kw_only=True):
     """What a stage does with the items of its feeds. ``label`` is that of the step that asks for
     it."""
 
     label: StepLabel = UNLABELLED
 
 
-class StoreItems(Output, frozen=True):
+class StoreItems(StageOutput, frozen=True):
     """Stores the items; with ``limit``, only the first ones of each task."""
 
     with_origins: bool = False
     limit: int | None = None
 
 
-class StorePairs(Output, frozen=True):
+class StorePairs(StageOutput, frozen=True):
     """Stores (key, item) pairs for a join or a sort, and a sample of their keys."""
 
 
-class CountItems(Output, frozen=True):
+class CountItems(StageOutput, frozen=True):
     """Stores nothing but the number of the items."""
 
 
-class StoreBest(Output, frozen=True):
+class StoreBest(StageOutput, frozen=True):
     """Stores the ``count`` (key, item) pairs of each task that come first if they are sorted."""
 
     count: int
     reverse: bool
 
 
-class WriteFiles(Output, frozen=True):
+class WriteFiles(StageOutput, frozen=True):
     format: str
 
 
-class Shuffle(Output, frozen=True):
+class Shuffle(StageOutput, frozen=True):
     """Groups (key, value) pairs by their keys."""
 
 
@@ -163,7 +163,7 @@ class CollectGroups(Shuffle, frozen=True):
     """Gives (key, values) pairs. The ``operations`` run on them before they are stored, so a group
     need not fit in memory."""
 
-    operations: tuple[Operation, ...] = ()
+    operations: tuple[ItemOperation, ...] = ()
 
 
 class FirstOfGroups(Shuffle, frozen=True):
@@ -189,10 +189,10 @@ class PlannedStage(msgspec.Struct, frozen=True):
 
     name: str
     feeds: tuple[Feed, ...]
-    output: Output
+    output: StageOutput
 
     @property
-    def operations(self) -> list[Operation]:
+    def operations(self) -> list[ItemOperation]:
         """All operations of the stage."""
         later = self.output.operations if isinstance(self.output, CollectGroups) else ()
         return [*(operation for feed in self.feeds for operation in feed.operations), *later]

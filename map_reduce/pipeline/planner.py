@@ -28,7 +28,7 @@ from map_reduce.errors import ConfigError, shortened
 from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 from map_reduce.pipeline import plan, steps
-from map_reduce.pipeline.plan import Feed, Operation, Output, PipelinePlan, PlannedStage
+from map_reduce.pipeline.plan import Feed, ItemOperation, StageOutput, PipelinePlan, PlannedStage
 from map_reduce.util.redaction import redact_links
 
 FUSED_MAX = 100
@@ -39,7 +39,7 @@ NAME_CHARACTERS_MAX = 80
 _STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
 """The steps whose first items do not depend on the rest of their input."""
 
-_Labelled = TypeVar("_Labelled", bound=Operation | Output)
+_Labelled = TypeVar("_Labelled", bound=ItemOperation | StageOutput)
 
 
 class Planned(NamedTuple):
@@ -69,7 +69,7 @@ class _Flow(NamedTuple):
 
 
 def plan_pipeline(
-    last: steps.Step, action: steps.Step, output: Output, *operations: Operation
+    last: steps.Step, action: steps.Step, output: StageOutput, *operations: ItemOperation
 ) -> Planned:
     """Plan the steps up to ``last``.
 
@@ -101,7 +101,7 @@ class _Planner:
         self._flow = flows[last]
 
     def finish(
-        self, action: steps.Step, output: Output, operations: tuple[Operation, ...]
+        self, action: steps.Step, output: StageOutput, operations: tuple[ItemOperation, ...]
     ) -> Planned:
         flow = self._flow
         if flow.is_fresh_group and isinstance(output, plan.CountItems):
@@ -162,7 +162,7 @@ class _Planner:
             return self._add_to_group(flow, step, operation)
         return self._add(flow, step, operation)
 
-    def _add_to_group(self, flow: _Flow, step: steps.Step, operation: Operation) -> _Flow:
+    def _add_to_group(self, flow: _Flow, step: steps.Step, operation: ItemOperation) -> _Flow:
         """Let the reduce tasks that make the groups also run the operation."""
         index = flow.feeds[0].input.stage - 1
         stage = self._stages[index]
@@ -207,7 +207,7 @@ class _Planner:
         name = f"{('left', 'right')[side]} side of {step.name}"
         return self._cut(self._add(flow, step, keys), step, plan.StorePairs(), name)
 
-    def _add(self, flow: _Flow, step: steps.Step, operation: Operation) -> _Flow:
+    def _add(self, flow: _Flow, step: steps.Step, operation: ItemOperation) -> _Flow:
         """Fuse an operation with those of the flow."""
         operation = self._label(operation, step)
         feeds = tuple(_with_operation(feed, operation) for feed in flow.feeds)
@@ -219,14 +219,14 @@ class _Planner:
             return flow
         return self._add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
-    def _cut(self, flow: _Flow, step: steps.Step, output: Output, name: str = "") -> _Flow:
+    def _cut(self, flow: _Flow, step: steps.Step, output: StageOutput, name: str = "") -> _Flow:
         """End a stage with the output of this step. ``name`` replaces that of the step."""
         names = flow.names[:-1] if flow.names[-1:] == (step.name,) else flow.names
         output = self._label(output, step)
         output = replace(output, label=output.label._replace(follows_batch=flow.follows_batch))
         return self._add_stage(flow._replace(names=(*names, name or step.name)), output)
 
-    def _add_stage(self, flow: _Flow, output: Output) -> _Flow:
+    def _add_stage(self, flow: _Flow, output: StageOutput) -> _Flow:
         if len(self._stages) == STAGES_MAX:
             raise ConfigError(
                 f"the pipeline needs more than {STAGES_MAX} stages. Run a part of it, and go on "
@@ -282,7 +282,7 @@ def _with_inputs(flow: _Flow, inputs: Iterable[StageInput]) -> _Flow:
     return flow._replace(feeds=tuple(feeds))
 
 
-def _with_operation(feed: Feed, operation: Operation) -> Feed:
+def _with_operation(feed: Feed, operation: ItemOperation) -> Feed:
     if _has_batches(feed) or isinstance(operation, plan.MapBatches):
         operation = replace(operation, label=operation.label._replace(follows_batch=True))
     return Feed(feed.input, (*feed.operations, operation))

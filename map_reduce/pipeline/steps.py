@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from map_reduce.pipeline.plan import ItemKey, JoinKind, Operation
+from map_reduce.pipeline.plan import ItemKey, JoinKind, ItemOperation
 
 
 class SourceFacts(Protocol):
@@ -39,7 +39,7 @@ class ReadStep(Step, frozen=True, eq=False):
 class ItemStep(Step, frozen=True, eq=False):
     """A step that takes items one after another, and keeps their order."""
 
-    operation: Operation
+    operation: ItemOperation
 
 
 class ConcatStep(Step, frozen=True, eq=False):

@@ -83,6 +83,7 @@ def test_saved_items_can_be_read_again(read, tmp_path, format, count):
     paths = read(items).save(tmp_path / "out", format)
     assert paths == sorted((tmp_path / "out").glob("part-*"))
     assert read(READERS[form](tmp_path / "out" / "part-*")).collect() == items
+    assert read(READERS[form](tmp_path / "out")).collect() == items
 
 
 def test_a_folder_that_is_in_use_is_refused_before_anything_runs(read, tmp_path, calls):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import urllib.parse
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -183,12 +184,14 @@ def _identity(file: str | StoredFile) -> str:
 
 
 def _match_local(path: str, format: TextFormat) -> _PathMatches:
-    """Return the files of a path or pattern, or of a folder with a table, as Spark and Dask save
-    it."""
+    """Return the files of a path or pattern, of a folder with saved results, or of a folder with a
+    table, as Spark and Dask save it."""
     folder = os.path.expanduser(path)
     is_table = readers_kinds.get_record_kind(format).is_table
     if is_table and os.path.isdir(folder):
         return _PathMatches(path, _list_table_folder(folder), is_listed=True)
+    if parts := _list_saved_parts(folder):
+        return _PathMatches(path, parts, is_listed=True)
     files = expand_pattern(path)
     is_listed = files not in ([path], [folder])
     if is_table and is_listed:
@@ -197,6 +200,15 @@ def _match_local(path: str, format: TextFormat) -> _PathMatches:
         if not files:
             raise InputMissingError(f"the pattern {path!r} matches no file with rows")
     return _PathMatches(path, files, is_listed)
+
+
+def _list_saved_parts(folder: str) -> list[str]:
+    """Return the files of a folder if all are parts of a complete ``save``, in their order."""
+    names = _list_folder(folder) or []
+    if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
+        return []
+    names.sort(key=lambda name: (len(name), name))
+    return [os.path.join(folder, name) for name in names]
 
 
 def _list_table_folder(folder: str) -> list[str]:

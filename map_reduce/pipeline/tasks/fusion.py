@@ -1,7 +1,7 @@
 """Fuses the operations on items into one function.
 
-Each operation is put in front of a :class:`Chain`, which is all that follows it, and gives a new
-one. A chain takes one item or a list of them, and returns the pairs for the task's collector.
+Each operation is put in front of a :class:`ItemChain`, which is all that follows it, and gives a
+new one. A chain takes one item or a list of them, and returns the pairs for the task's collector.
 
 An item passes from function to function by itself, until an operation makes several of it. These
 go on as a list, through one operation after another. That is faster, and it is the order of calls
@@ -28,7 +28,7 @@ ItemFunction = Callable[[Any], Any]
 ItemPairs = Iterable[Any]
 
 
-class Chain(NamedTuple):
+class ItemChain(NamedTuple):
     """Some operations, up to the end of a stage.
 
     Attributes:
@@ -40,22 +40,22 @@ class Chain(NamedTuple):
     end: Callable[[], ItemPairs] = no_final_pairs
 
 
-AS_PAIRS = Chain(lambda pair: [pair], lambda pairs: pairs)
+AS_PAIRS = ItemChain(lambda pair: [pair], lambda pairs: pairs)
 """The end of a stage whose items are its pairs."""
 
-AS_VALUES = Chain(lambda item: [(None, item)], lambda items: list(zip(repeat(None), items)))
+AS_VALUES = ItemChain(lambda item: [(None, item)], lambda items: list(zip(repeat(None), items)))
 
-AS_KEYS = Chain(lambda key: [(key, 1)], lambda keys: zip(keys, repeat(1)))
+AS_KEYS = ItemChain(lambda key: [(key, 1)], lambda keys: zip(keys, repeat(1)))
 
 
-def keyed_by(get_key: Callable[[], Any]) -> Chain:
+def keyed_by(get_key: Callable[[], Any]) -> ItemChain:
     """Return the end of a stage that gives each item a key which depends on its record alone."""
-    return Chain(
+    return ItemChain(
         lambda item: [(get_key(), item)], lambda items: list(zip(repeat(get_key()), items))
     )
 
 
-def transform(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
+def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by the function's result."""
     rest_one, rest_many = rest.one, rest.many
 
@@ -74,10 +74,10 @@ def transform(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
             raise StepFailure(label, _last_taken(items, remaining), error) from error
         return rest_many(results)
 
-    return Chain(one, many, rest.end)
+    return ItemChain(one, many, rest.end)
 
 
-def select(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
+def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Keep the items for which the function's result is true."""
     rest_one, rest_many = rest.one, rest.many
 
@@ -97,14 +97,14 @@ def select(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
             raise StepFailure(label, _last_taken(items, remaining), error) from error
         return rest_many(kept)
 
-    return Chain(one, many, rest.end)
+    return ItemChain(one, many, rest.end)
 
 
 def _last_taken(items: list[Any], remaining: Iterator[Any]) -> Any:
     return items[len(items) - length_hint(remaining) - 1]
 
 
-def expand(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
+def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by all the items that the function returns."""
     rest_one, rest_many = rest.one, rest.many
 
@@ -117,7 +117,7 @@ def expand(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
             return rest_one(results[0]) if count == 1 else rest_many(results)
         return chain.from_iterable(map(rest_many, _in_lists(results, label, item)))
 
-    return Chain(one, lambda items: chain.from_iterable(map(one, items)), rest.end)
+    return ItemChain(one, lambda items: chain.from_iterable(map(one, items)), rest.end)
 
 
 def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
@@ -169,7 +169,7 @@ def _iterate(results: Any) -> Iterator[Any]:
     return iter(results)
 
 
-def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: Chain) -> Chain:
+def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each ``size`` items by the items that the function returns for their list."""
     run = partial(_without_origin, expand(function, label, rest).one)
     held: list[Any] = []
@@ -188,7 +188,7 @@ def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: Chain)
             yield from run(held)
         yield from rest.end()
 
-    return Chain(lambda item: many([item]), many, end)
+    return ItemChain(lambda item: many([item]), many, end)
 
 
 def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:

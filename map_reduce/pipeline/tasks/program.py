@@ -14,7 +14,7 @@ from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.steps import StepLabel
 from map_reduce.pipeline import plan
 from map_reduce.pipeline.tasks import files, fusion, joins, outputs, sampling, sorting
-from map_reduce.pipeline.tasks.fusion import Chain
+from map_reduce.pipeline.tasks.fusion import ItemChain
 from map_reduce.pipeline.tasks.keys import frozen, key_function
 from map_reduce.pipeline.tasks.side_inputs import read_table
 
@@ -42,7 +42,7 @@ class PipelineProgram(StagedFunctions):
         return _function_to_replay(labelled)(*arguments)
 
 
-def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.Operation | plan.Output]:
+def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.ItemOperation | plan.StageOutput]:
     """Yield all parts of a plan that can have functions of the user."""
     for stage in pipeline.stages:
         yield from stage.operations
@@ -63,7 +63,7 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
 class _FusedMap(PerTask):
     """The map function of a feed. ``fuse`` returns its chain, with batches or without."""
 
-    def __init__(self, fuse: Callable[[bool], Chain], is_keyed: bool) -> None:
+    def __init__(self, fuse: Callable[[bool], ItemChain], is_keyed: bool) -> None:
         self._fuse = fuse
         self._is_keyed = is_keyed
 
@@ -73,7 +73,7 @@ class _FusedMap(PerTask):
     def begin_record_by_record(self) -> TaskFunction:
         return self._begin(self._fuse(False))
 
-    def _begin(self, chain: Chain) -> TaskFunction:
+    def _begin(self, chain: ItemChain) -> TaskFunction:
         one = chain.one
         if self._is_keyed:
             return TaskFunction(lambda key, value: one((key, value)), chain.end)
@@ -137,14 +137,18 @@ class _StageProgram:
             bounds = partial(self._once, 0, partial(sorting.find_bounds, sample, task.partitions))
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
 
-    def _fuse_feed(self, task: StageTask, has_batches: bool) -> Chain:
+    def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
         assert task.input is not None
         operations = self._stage.feeds[task.input].operations
         return self._fuse(operations, _end_of_chain(self._stage.output, task), task, has_batches)
 
     def _fuse(
-        self, operations: tuple[plan.Operation, ...], end: Chain, task: StageTask, has_batches: bool
-    ) -> Chain:
+        self,
+        operations: tuple[plan.ItemOperation, ...],
+        end: ItemChain,
+        task: StageTask,
+        has_batches: bool,
+    ) -> ItemChain:
         chain = end
         for operation in reversed(operations):
             label = operation.label
@@ -158,8 +162,8 @@ class _StageProgram:
         return chain
 
     def _item_function(
-        self, operation: plan.Operation, task: StageTask
-    ) -> tuple[Callable[..., Chain], fusion.ItemFunction]:
+        self, operation: plan.ItemOperation, task: StageTask
+    ) -> tuple[Callable[..., ItemChain], fusion.ItemFunction]:
         """Return how an operation is fused, and its function for one item."""
         match operation:
             case plan.MapItems():
@@ -177,7 +181,7 @@ class _StageProgram:
                 return fusion.transform, numbered
         return fusion.expand, self._join_function(operation, task)
 
-    def _join_function(self, operation: plan.Operation, task: StageTask) -> joins.ItemExpander:
+    def _join_function(self, operation: plan.ItemOperation, task: StageTask) -> joins.ItemExpander:
         if isinstance(operation, plan.KeyForJoin):
             return joins.make_pairs(operation)
         if isinstance(operation, plan.ProbeBroadcast):
@@ -226,7 +230,7 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
     return lambda item: (convert(get_key(item)), item)
 
 
-def _end_of_chain(output: plan.Output, task: StageTask) -> Chain:
+def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     """Return the chain that turns a stage's items into the pairs that its output needs."""
     if isinstance(output, plan.CountGroups):
         return fusion.AS_KEYS
@@ -239,7 +243,7 @@ def _end_of_chain(output: plan.Output, task: StageTask) -> Chain:
     return fusion.AS_VALUES
 
 
-def _choose_writer(output: plan.Output) -> Callable[..., Any]:
+def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
     writer: Callable[..., Any]
     match output:
         case plan.WriteFiles():
