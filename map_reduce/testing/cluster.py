@@ -284,6 +284,19 @@ class ChaosCluster:
         join = [other.address for other in self.running]
         if not join:
             raise NoNodeError("no node of this cluster runs that could be joined")
+        self._start_again(node, join, keep_data)
+
+    def restart_all(self) -> None:
+        """Kill all nodes, as a power cut would, and start them again with their data folders.
+
+        Raises:
+            NoNodeError: a node did not start.
+        """
+        self.kill(*self.nodes)
+        self._start_again(self.nodes[0], [], keep_data=True)
+        self.heal()
+
+    def _start_again(self, node: ChaosNode, join: Sequence[Address], keep_data: bool) -> None:
         for remaining in reversed(range(STARTS_MAX)):
             try:
                 launch = self._launch(node.address.port, join, node.data_folder)

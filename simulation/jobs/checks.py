@@ -57,6 +57,14 @@ def _tasks(scheduler: JobScheduler) -> list[Task]:
     return [*scheduler.ledger.map_tasks(), *scheduler.ledger.finals]
 
 
+def _parts_of_tasks(scheduler: JobScheduler) -> tuple[OutputPart | None, ...]:
+    ledger = scheduler.ledger
+    if not ledger.stage.is_map_only:
+        return tuple(task.part for task in ledger.finals[ledger.replaced :])
+    outputs = (task.output for task in ledger.map_tasks())
+    return tuple(output.kept.part if output and output.kept else None for output in outputs)
+
+
 def _check_tasks(scheduler: JobScheduler) -> None:
     ledger = scheduler.ledger
     queued = list(chain(scheduler.map_queue, scheduler.final_queue))
@@ -150,6 +158,7 @@ def _check_tally(scheduler: JobScheduler) -> None:
     ledger = scheduler.ledger
     tallies = [task.output.tally for task in ledger.map_tasks() if task.output is not None]
     tallies += [task.tally for task in ledger.finals]
+    tallies.append(ledger.stage.earlier)
     counters: Counter[str] = Counter()
     for tally in tallies:
         for name, count in tally.counters:
@@ -252,9 +261,8 @@ class SchedulerCheck:
                     finished = ending.failure is None
                     assert finished == (self._scheduler.phase is JobPhase.DONE)
                     if finished:
-                        ledger = self._scheduler.ledger
-                        final_parts = tuple(task.part for task in ledger.finals[ledger.replaced :])
-                        assert ending.parts == final_parts, "the parts are not those of all tasks"
+                        parts = _parts_of_tasks(self._scheduler)
+                        assert ending.parts == parts, "the parts are not those of all tasks"
         assert self._over == self._scheduler.phase.ended, "the end was not told"
         self._check_commits()
         self._check_progress(now_s)
@@ -263,6 +271,7 @@ class SchedulerCheck:
     def _check_start(self, start: Start) -> None:
         id_ = start.attempt
         assert not self._over, f"{id_} is started after the end"
+        assert id_.stage == self._scheduler.ledger.stage.number, f"{id_} is of another stage"
         place = id_.phase, id_.task, id_.first
         expected = self._started.get(place, 0)
         assert id_.number == expected, f"{id_} is not the next, which is {expected + 1}"
@@ -368,7 +377,5 @@ def _initial_ledger(event: Event) -> WrittenLedger:
 class CheckedCluster(SimulatedCluster):
     """A cluster whose masters check their schedulers."""
 
-    def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
-        scheduler = CheckedScheduler(self.problems, spec, **settings)
-        self.takeovers += scheduler.epoch > 1
-        return scheduler
+    def create_scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
+        return CheckedScheduler(self.problems, spec, **settings)

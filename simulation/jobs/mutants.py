@@ -10,7 +10,7 @@ import msgspec
 
 from map_reduce.jobs.executor import kept_outcomes, state
 from map_reduce.jobs.master import job_watch, journal, watcher
-from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler
+from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler, stages
 from map_reduce.jobs.scheduling.effects import Finish
 from map_reduce.messages import AttemptId, MapWork
 from map_reduce.records import lease
@@ -82,6 +82,29 @@ def _first_only(original: Callable[..., Any]) -> Callable[..., Any]:
     return take
 
 
+def _deleting_all_outputs(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda self, has_ended: original(self, has_ended=True)
+
+
+def _in_one_ledger(original: Callable[..., Any]) -> Callable[..., Any]:
+    def change(self: Any, *given: Any) -> Any:
+        stage, self.stage = self.stage, 0
+        steps = original(self, *given)
+        effect = next(steps)
+        self.stage = stage
+        try:
+            steps.send((yield effect))
+        except StopIteration as end:
+            return end.value
+
+    return change
+
+
+def _without_stage_ends(self: Any) -> Any:
+    yield from ()
+    return []
+
+
 MUTANTS: dict[str, JobMutant] = {
     "reduce-before-the-ledger": JobMutant(
         commits.CommitBatcher, "maps_written", property(lambda self: True)
@@ -116,11 +139,26 @@ MUTANTS: dict[str, JobMutant] = {
     "attempts-of-no-epoch": JobMutant(
         scheduler,
         "AttemptId",
-        lambda job_id, phase, task, number, epoch, first: AttemptId(
-            job_id, phase, task, number, first=first
+        lambda job_id, phase, task, number, epoch, first, stage: AttemptId(
+            job_id, phase, task, number, first=first, stage=stage
         ),
     ),
 }
+
+STAGE_MUTANTS: dict[str, JobMutant] = {
+    "stage-data-is-deleted-too-early": JobMutant(
+        stages.StageSequence,
+        "obsolete_data",
+        _deleting_all_outputs(stages.StageSequence.obsolete_data),
+    ),
+    "stages-share-their-ledger": JobMutant(
+        journal.Journal, "_change", _in_one_ledger(journal.Journal._change)
+    ),
+    "a-takeover-forgets-the-stages": JobMutant(
+        journal.Journal, "read_stage_ends", _without_stage_ends
+    ),
+}
+"""Mutants that only pipelines show; ``tests/pipeline`` runs them."""
 
 
 @contextmanager
@@ -129,7 +167,7 @@ def mutated(name: str | None) -> Iterator[None]:
     if name is None:
         yield
         return
-    owner, attribute, new = MUTANTS[name]
+    owner, attribute, new = (MUTANTS | STAGE_MUTANTS)[name]
     original = owner.__dict__[attribute]
     setattr(owner, attribute, new)
     try:

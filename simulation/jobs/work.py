@@ -62,6 +62,7 @@ class SyntheticWork:
 
     def __init__(self) -> None:
         self._splits = self._partitions = 0
+        self.blocks: dict[str, bytes] = {}
         self._mixed = False
         self._useless: set[str] = set()  # names of map outputs
         self._records: dict[str, range] = {}  # the records of each map output

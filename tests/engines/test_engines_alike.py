@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import threading
 
@@ -10,6 +11,7 @@ import pytest
 from engines_here import ENGINES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from random_pipelines import draw_case
 
 from map_reduce import Options, ServerInterface, counter, reducers
 from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
@@ -199,3 +201,41 @@ def test_results_as_files(engine, tmp_path):
     paths = job.save(tmp_path / "out", timeout_s=WAIT_S)
     lines = itertools.chain.from_iterable(path.read_text().splitlines() for path in paths)
     assert list(lines) == ["0\t1200", "1\t1225", "2\t1250", "3\t1275"]
+
+
+def test_a_pipeline_with_both_kinds_of_joins_a_sort_and_files(engine, tmp_path):
+    orders = [{"id": n, "customer": n % 60, "item": n % 7, "note": "x" * 200} for n in range(3_000)]
+    customers = [{"customer": n, "name": f"customer {n}"} for n in range(500) if n % 10]
+    prices = [{"item": n, "price": 10 * n} for n in range(1, 9)]
+
+    def to_row(pair):
+        counter("rows").add()
+        order, price = (side or {} for side in pair)
+        return {"id": order.get("id", -1), "name": order.get("name"), "price": price.get("price")}
+
+    handle = (
+        engine.read(orders)
+        .join(engine.read(customers), on="customer")
+        .map(lambda pair: pair[0] | pair[1])
+        .join(engine.read(prices), on="item", how="outer")
+        .map(to_row)
+        .sort(["id", "price"], reverse=True)
+        .start(save_as="jsonl")
+    )
+    paths = handle.save(tmp_path / "out", timeout_s=WAIT_S)
+    expected = [
+        {"id": n, "name": f"customer {n % 60}", "price": n % 7 * 10 or None}
+        for n in reversed(range(3_000))
+        if n % 10
+    ] + [{"id": -1, "name": None, "price": price} for price in (80, 70)]
+    lines = itertools.chain.from_iterable(path.read_text().splitlines() for path in paths)
+    assert [*map(json.loads, lines)] == expected
+    assert handle.counters == {"rows": len(expected)}
+    assert sum(stage.is_broadcast for stage in handle._monitor.status().progress.stages) == 1
+
+
+def test_random_pipelines(engine):
+    for seed in range(4):
+        case = draw_case(engine, seed)
+        handle = case.pipeline.start()
+        assert case.wrong(handle.result(WAIT_S), handle.counters) is None, seed

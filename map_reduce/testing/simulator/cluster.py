@@ -10,7 +10,7 @@ import msgspec
 
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.messages import AttemptId, BlockRef, JobSpec
+from map_reduce.messages import AttemptId, BlockRef, DeleteStageData, JobSpec, names
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.record import Birth
 from map_reduce.testing.simulator.work import SimulatedWork
@@ -42,14 +42,21 @@ class SimulatedCluster:
     runs: list[SimulatedAttempt] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
+    on_store: Callable[[str], None] = lambda name: None  # called with the name of each new block
     takeovers: int = 0
+    last_epoch: int = 0  # of any scheduler
     heavy: bool = False  # attempts give back records that they have not begun
     backups: bool = False  # slow tasks get a second attempt
 
     def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
-        scheduler = JobScheduler(spec, **settings)
-        self.takeovers += scheduler.epoch > 1
+        scheduler = self.create_scheduler(spec, **settings)
+        is_first_of_master = settings["timeline"] is None
+        self.takeovers += scheduler.epoch > 1 and is_first_of_master
+        self.last_epoch = max(self.last_epoch, scheduler.epoch)
         return scheduler
+
+    def create_scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
+        return JobScheduler(spec, **settings)
 
     def members(self) -> tuple[Member, ...]:
         """Return the members of the ring; all nodes agree on them."""
@@ -67,7 +74,14 @@ class SimulatedCluster:
 
     def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]:
         yield from ()
+        self.on_store(name)
         return self.hold(name, data)
+
+    def delete_stage_data(self, message: DeleteStageData) -> None:
+        """Delete all copies of the blocks at once, so that a message that comes too early shows."""
+        prefixes = tuple(names.stage_prefixes(message.job_id, message.shuffles, message.outputs))
+        for name in [name for name in self.blocks if name.startswith(prefixes)]:
+            del self.blocks[name]
 
     def hold(self, name: str, data: bytes) -> BlockRef:
         self.blocks[name] = data

@@ -30,6 +30,7 @@ from map_reduce.messages import (
     Answer,
     Answers,
     AttemptId,
+    DeleteStageData,
     Done,
     EndJob,
     GetPiece,
@@ -159,6 +160,8 @@ class SimulatedJobService:
 
     def handle(self, message: Any) -> Message | None:
         """Answer a request about jobs or map outputs; return None for others."""
+        if isinstance(message, DeleteStageData):
+            self._cluster.delete_stage_data(message)
         if (answer := self._answers.get(type(message))) is not None:
             reply: Message = answer(message)
             return reply

@@ -23,7 +23,10 @@ RUNS_MAX = 400
 CENTISECOND_US = SECOND_US // 100
 
 FAULTS_END_S = 9
-"""After this many seconds all faults are over."""
+"""After this many seconds all faults are over, except those that follow a stage."""
+
+STAGE_CHANGE_US = 150_000
+"""About how long it takes to write the end of a stage, and to start the tasks of the next one."""
 
 
 @dataclass(frozen=True)
@@ -86,16 +89,21 @@ def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
     return kept
 
 
+@dataclass(frozen=True)
 class JobFault(PlanEvent):
     """A fault: crash, vanish (its machine crashes too), pause, cut (off another node) or cancel.
 
-    With "cancel" the node is asked to cancel the job. Node -1 is the master.
+    With "cancel" the node is asked to cancel the job. Node -1 is the master. With a ``stage``, the
+    time counts from the moment when a master first begins to write the end of that stage.
     """
+
+    stage: int = 0
 
     def __str__(self) -> str:
         who, *others = ("the master" if node < 0 else f"node {node}" for node in self.nodes)
         off = "".join(f" off {other}" for other in others)
-        return f"{self.at_us / SECOND_US:6.2f} s: {self.kind} {who}{off}{self.lasting}"
+        after = f" after stage {self.stage}" if self.stage else ""
+        return f"{self.at_us / SECOND_US:6.2f} s{after}: {self.kind} {who}{off}{self.lasting}"
 
 
 @dataclass(frozen=True)
@@ -159,3 +167,16 @@ def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
         draws.chance(0.25),
         draws.chance(0.5),
     )
+
+
+def spread_over_stages(plan: JobPlan, stages: int) -> JobPlan:
+    """Return the plan with its faults in any stage of a pipeline; half of those after the first
+    stage are at about the moment when one stage follows another."""
+    draws = RandomStream(plan.seed, "job stages")
+    acts = []
+    for act in plan.acts:
+        if stage := draws.below(stages):
+            at_us = draws.within(0, STAGE_CHANGE_US if draws.chance(0.5) else 2 * SECOND_US)
+            act = replace(act, at_us=at_us, stage=stage)
+        acts.append(act)
+    return replace(plan, acts=tuple(sorted(acts, key=lambda act: (act.stage, act.at_us))))

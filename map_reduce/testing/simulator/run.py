@@ -7,7 +7,8 @@ J1  The scheduler's invariants hold, after each event of each master. Among them
     is free while a task waits. Only the project's own simulations check this.
 J2  The result is right: it has each piece of map output once, in the order of the splits. The
     result of a user's job equals that of the sequential run.
-J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over.
+J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
+    time for each stage.
 J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
     their output or attempt was lost with its node or, once in the whole job, for reduce attempts
     that cannot use sums. (Cancelling stops attempts, even if the master dies before it has written
@@ -21,6 +22,7 @@ J7  If a node was asked to cancel the job, and lives, soon no more attempts begi
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
@@ -28,7 +30,7 @@ import msgspec
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
-from map_reduce.messages import Done, OutputPart
+from map_reduce.messages import Done, OutputPart, names
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import RecordState
 from map_reduce.records.lease import Lease
@@ -86,7 +88,13 @@ class JobRun:
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
         self.world = World(addresses, self.network, readable=readable)
         self.cluster = cluster(
-            self.world, work, listed=self.listed, heavy=plan.heavy, backups=not plan.calm
+            self.world,
+            work,
+            listed=self.listed,
+            blocks=work.blocks,
+            on_store=self._on_store,
+            heavy=plan.heavy,
+            backups=not plan.calm,
         )
         self.nodes = [
             SimulatedNode(
@@ -98,6 +106,8 @@ class JobRun:
             self.world.place(node)
         self.gone_s: dict[int, float] = {}
         self.cancelled_s: float | None = None  # when a node agreed to cancel the job
+        self.scheduled: list[JobFault] = []  # with their times since the start
+        self._stage = 1  # the first one whose end no master has begun to write
         self.judged = False  # after this there are no more faults
         members = tuple(node.replica for node in self.nodes[:5])
         self.cluster.birth = birth = Birth(b"about", b"nonce", members)
@@ -118,12 +128,12 @@ class JobRun:
 
     def run(self) -> JobVerdict:
         plan, world = self.plan, self.world
-        for act in plan.acts:
-            world.at(act.at_us, None, self._apply, act)
+        self._schedule_faults(stage=0)
         world.after(FAULTS_END_S + 7, self.network.heal)
         if plan.submitted:
             self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
-        world.run((FAULTS_END_S + 7 + JOB_END_S_MAX) * SECOND_US, self._is_over)
+        stages = 1 if self.cluster.spec.plan is None else len(self.cluster.spec.plan.stages)
+        world.run((FAULTS_END_S + 7 + stages * JOB_END_S_MAX) * SECOND_US, self._is_over)
         self.judged = True
         self.network.heal()
         return JobVerdict(
@@ -135,6 +145,19 @@ class JobRun:
             world.trace.digest(),
             tuple(world.trace.lines or ()),
         )
+
+    def _schedule_faults(self, stage: int) -> None:
+        for act in self.plan.acts:
+            if act.stage == stage:
+                self.world.at(act.at_us, None, self._apply, act)
+                self.scheduled.append(replace(act, at_us=self.world.now_us + act.at_us))
+
+    def _on_store(self, name: str) -> None:
+        job_id, stage = self.cluster.spec.job_id, self._stage
+        epochs = range(1, self.cluster.last_epoch + 1)
+        if any(name == names.stage_end(job_id, epoch, stage) for epoch in epochs):
+            self._stage += 1
+            self._schedule_faults(stage)
 
     def _apply(self, act: JobFault) -> None:
         world, (number, *others) = self.world, act.nodes
@@ -223,7 +246,7 @@ class JobRun:
         return msgspec.structs.replace(part, inline=data, ref=None)
 
     def _check_cancellation(self) -> str | None:
-        cancelled_s, acts = self.cancelled_s, self.plan.acts
+        cancelled_s, acts = self.cancelled_s, self.scheduled
         asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
         if cancelled_s is None or not any(self.nodes[number].up for number in asked):
             return None
@@ -242,11 +265,11 @@ class JobRun:
     def _check_repeated_work(self) -> str | None:
         dead = {node.number for node in self.nodes if not node.up}
         useless = len({run.attempt.epoch for run in self.cluster.runs if run.rejected_sources})
-        runs: dict[tuple[int, int], list[SimulatedAttempt]] = {}
+        runs: dict[tuple[int, int, int], list[SimulatedAttempt]] = {}
         for run in self.cluster.runs:
             for record in run.records:
-                runs.setdefault((run.attempt.task, record), []).append(run)
-        for (split, record), attempts in runs.items():
+                runs.setdefault((run.attempt.stage, run.attempt.task, record), []).append(run)
+        for (_, split, record), attempts in runs.items():
             alive = [run for run in attempts if run.node not in dead and not run.failed]
             if len(alive) > 1 + useless:
                 when = ", ".join(f"{r.attempt} in epoch {r.attempt.epoch}" for r in attempts)

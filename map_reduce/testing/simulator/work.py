@@ -7,26 +7,36 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
 
-import msgspec
+from msgspec.structs import replace
 
+from map_reduce.errors import ClusterError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.batches import read_batches
+from map_reduce.execution.failures import to_failed_outcome
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
 from map_reduce.messages import (
+    AttemptId,
+    BlockRef,
     Functions,
     JobSpec,
     MapOutput,
+    MapWork,
     Outcome,
+    OutputPart,
     ReduceOutput,
     ReduceWork,
     Sampled,
+    SideInput,
     Split,
     StartAttempt,
+    WholeWork,
     count_split_records,
+    get_split_block,
     names,
 )
 from map_reduce.messages.local_files import LocalInput, LocalSource
@@ -36,6 +46,9 @@ from map_reduce.testing.simulator.plan import JobPlan
 
 class SimulatedWork(Protocol):
     """The work of one job in one run."""
+
+    blocks: dict[str, bytes]
+    """All blocks of the ring, which attempts read and write."""
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         """Return the specification to submit."""
@@ -79,7 +92,8 @@ class UserWork:
             takes.
         cut: returns the input, in about this many splits.
         judge: returns what is wrong with the results (pickled parts, in order) and the counters.
-        folder: an empty folder for map outputs.
+        folder: an empty folder for the files of attempts.
+        create_gauge: returns what decides when an attempt spills; None: the machine's memory does.
     """
 
     def __init__(
@@ -88,6 +102,7 @@ class UserWork:
         cut: Callable[[int], Sequence[Split]],
         judge: Callable[[list[bytes], dict[str, int]], str | None],
         folder: Path,
+        create_gauge: Callable[[], SpillGauge] | None = None,
     ) -> None:
         self._load = load
         self._cut = cut
@@ -96,7 +111,8 @@ class UserWork:
         self._loaded: dict[int, LoadedFunctions] = {}
         self._numbers = count()
         self._outputs: dict[str, Path] = {}
-        self._large: dict[str, bytes] = {}  # results that a real node would store as blocks
+        self._create_gauge = create_gauge
+        self.blocks: dict[str, bytes] = {}
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         splits = self._cut(plan.splits)
@@ -107,8 +123,8 @@ class UserWork:
             batches = read_batches(splits[len(splits) // 2], None)
             sampled = sample_bounds([batches], functions, spec.partitions)
         if functions.sorts:
-            spec = msgspec.structs.replace(spec, partitions=sampled.bounds + 1)
-        return msgspec.structs.replace(spec, bounds=sampled.pickled)
+            spec = replace(spec, partitions=sampled.bounds + 1)
+        return replace(spec, bounds=sampled.pickled)
 
     def records(self, split: Split) -> int:
         return count_split_records(split) or 0
@@ -116,36 +132,69 @@ class UserWork:
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
         if node not in self._loaded:
             self._loaded[node] = assemble_functions(*self._load())
-        functions = self._loaded[node]
-        output = self._folder / f"{node}-{next(self._numbers)}"
+        functions, attempt = self._loaded[node], order.attempt
+        try:
+            local = self._local(order)
+        except ClusterError as error:
+            return to_failed_outcome(error, attempt, f"node {node}")
+        output = self._new_path()
+        gauge = None if self._create_gauge is None else self._create_gauge()
         outcome, path = run_attempt(
-            order, self._local(order), output, ProgressTracker(), functions, f"node {node}"
+            order, local, output, ProgressTracker(), functions, f"node {node}", gauge
         )
-        if isinstance(outcome, MapOutput):
-            name = names.map_output(order.attempt)
-            self._outputs[name] = output
-            return msgspec.structs.replace(outcome, name=name)
-        if isinstance(outcome, ReduceOutput) and outcome.part.ref is not None and path is not None:
-            name = names.result(order.attempt)
-            self._large[name] = path.read_bytes()
-            path.unlink()
-            ref = msgspec.structs.replace(outcome.part.ref, name=name)
-            part = msgspec.structs.replace(outcome.part, ref=ref)
-            return msgspec.structs.replace(outcome, part=part)
-        return outcome
+        if isinstance(outcome, ReduceOutput):
+            return replace(outcome, part=self._store(attempt, outcome.part, path))
+        if not isinstance(outcome, MapOutput):
+            return outcome
+        if outcome.kept is not None:
+            part = self._store(attempt, outcome.kept.part, path)
+            return replace(outcome, kept=replace(outcome.kept, part=part))
+        self._outputs[names.map_output(attempt)] = output
+        return replace(outcome, name=names.map_output(attempt))
+
+    def _new_path(self) -> Path:
+        return self._folder / str(next(self._numbers))
+
+    def _store(self, attempt: AttemptId, part: OutputPart, path: Path | None) -> OutputPart:
+        """Move a part that was written to a file into a block."""
+        if part.ref is None or path is None:
+            return part
+        name = names.result(attempt)
+        self.blocks[name] = path.read_bytes()
+        path.unlink()
+        return replace(part, ref=replace(part.ref, name=name))
 
     def _local(self, order: StartAttempt) -> LocalInput:
-        if not isinstance(order.work, ReduceWork):
-            return LocalInput()
-        return LocalInput(
-            sources=tuple(
+        """Return the files with an attempt's input. Raises ClusterError if a block was deleted."""
+        work = order.work
+        local = LocalInput(side_inputs=tuple(map(self._fetch_side_input, order.side_inputs)))
+        if isinstance(work, ReduceWork):
+            sources = (
                 LocalSource(self._outputs[source.name], source.offset, source.length_bytes)
-                for source in order.work.sources
+                for source in work.sources
             )
-        )
+            return local._replace(sources=tuple(sources))
+        if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):
+            return local._replace(split=self._write(self._read(block)))
+        return local
+
+    def _fetch_side_input(self, side: SideInput) -> Path:
+        end = StageEnd.decode(self._read(side.end))
+        parts = end.samples if side.is_sample else end.parts
+        return self._write(b"".join(map(self._read_part, parts)))
+
+    def _read_part(self, part: OutputPart) -> bytes:
+        return part.inline if part.ref is None else self._read(part.ref)
+
+    def _read(self, ref: BlockRef) -> bytes:
+        if ref.name not in self.blocks:
+            raise ClusterError(f"the block {ref.name} was deleted")
+        return self.blocks[ref.name]
+
+    def _write(self, data: bytes) -> Path:
+        path = self._new_path()
+        path.write_bytes(data)
+        return path
 
     def wrong(self, ending: JobEnd) -> str | None:
-        data = [
-            part.inline if part.ref is None else self._large[part.ref.name] for part in ending.parts
-        ]
-        return self._judge(data, dict(ending.tally.counters))
+        return self._judge([*map(self._read_part, ending.parts)], dict(ending.tally.counters))

@@ -1,0 +1,73 @@
+"""Runs a pipeline over lists in the simulator of jobs."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import tempfile
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from map_reduce.execution.shuffle.memory import MemoryGauge
+from map_reduce.job import Job
+from map_reduce.messages import InlineItems, StagePlan
+from map_reduce.pickling.results import read_result_lists
+from map_reduce.pipeline.plan import StoreItems
+from map_reduce.pipeline.tasks.program import PipelineProgram
+from map_reduce.shipping.functions import pickle_functions_by_value
+from map_reduce.shipping.items import pickle_items, unpickle, unpickle_next
+from map_reduce.testing.simulator.plan import spread_over_stages
+from map_reduce.testing.simulator.run import run_job_plan
+from map_reduce.testing.simulator.work import UserWork, make_job_spec
+from simulation.jobs.checks import CheckedCluster
+
+
+def full_memory():
+    """The gauge of a worker that has to spill whenever it looks, and can hold no broadcast."""
+    return MemoryGauge(1, measure=partial(next, itertools.count(0, 1 << 30)))
+
+
+class PipelineWork(UserWork):
+    """The work of a case of ``random_pipelines``. ``ending`` is the end that was judged."""
+
+    def __init__(self, case, folder, create_gauge):
+        self.case, self.ending = case, None
+        self.planned = case.pipeline._plan("collect()", StoreItems())
+        program = PipelineProgram(self.planned.plan)
+        load = partial(unpickle, pickle_functions_by_value(Job(program, program)))
+        super().__init__(load, self.cut, self.judge, folder, create_gauge)
+
+    def cut(self, items, splits):
+        size = max(1, -(-len(items) // splits))
+        chunks = ((items[start : start + size], start) for start in range(0, len(items), size))
+        return [InlineItems(pickle_items(c, start), len(c), start, False) for c, start in chunks]
+
+    def spec(self, birth, plan):
+        inputs = [self.cut(source._data, plan.splits) for source in self.planned.sources]
+        stages = tuple(stage.for_nodes() for stage in self.planned.plan.stages)
+        ends = tuple(itertools.accumulate(map(len, inputs)))
+        spec = make_job_spec(birth, plan, [*itertools.chain(*inputs)])
+        input_bytes = sum(len(split.data) for split in spec.splits)
+        stage_plan = StagePlan(stages, ends, plan.nodes * plan.slots)
+        return replace(spec, partitions=1, bounds=b"", input_bytes=input_bytes, plan=stage_plan)
+
+    def wrong(self, ending):
+        self.ending = ending
+        return super().wrong(ending)
+
+    def judge(self, parts, counters):
+        items = []
+        for part in parts:
+            for keys, values in read_result_lists(io.BytesIO(part), "", unpickle_next):
+                items += zip(keys, values, strict=True) if keys else values
+        return self.case.wrong(items, counters)
+
+
+def simulate_case(case, plan, create_gauge=None):
+    """Return the verdict and the work of a run, with the plan's faults in any of its stages."""
+    with tempfile.TemporaryDirectory() as folder:
+        work = PipelineWork(case, Path(folder), create_gauge)
+        plan = spread_over_stages(plan, len(work.planned.plan.stages))
+        return run_job_plan(plan, work, cluster=CheckedCluster), work

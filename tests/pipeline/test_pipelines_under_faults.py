@@ -1,0 +1,260 @@
+"""Pipelines on rings of real processes, whose masters, workers and clients are killed."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+from map_reduce import counter, reducers
+from map_reduce.errors import JobCancelledError
+from map_reduce.pipeline.handle import PipelineHandle
+from map_reduce.testing import ChaosCluster
+from map_reduce.testing.chaos_records import SETTINGS
+
+pytestmark = pytest.mark.long
+
+WAIT_S = 60
+NUMBERS = range(400)
+NAMES = [(key, f"name {key}") for key in range(10)]
+EXPECTED = [(name, sum(range(key, 400, 10))) for key, name in reversed(NAMES)]
+CALLS = {"read": 400, "joined": 400, "summed": 10, "sorted": 10}
+
+
+@pytest.fixture
+def cluster():
+    with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring:
+        yield ring
+
+
+@pytest.fixture
+def server(cluster):
+    with cluster.server() as client:
+        yield client
+
+
+def eventually(call):
+    deadline_s, pause = time.monotonic() + WAIT_S, threading.Event()
+    while not (result := call()):
+        assert time.monotonic() < deadline_s, "it does not happen"
+        pause.wait(0.01)
+    return result
+
+
+class Gate:
+    """Holds up the tasks of a step until it is opened."""
+
+    def __init__(self, folder, name="gate"):
+        self.folder = folder / name
+        self.folder.mkdir()
+
+    def hold(self):
+        if not (self.folder / "open").exists():
+            (self.folder / f"held-{os.getpid()}").touch()
+            eventually((self.folder / "open").exists)
+
+    def await_workers(self, count=1):
+        eventually(lambda: len([*self.folder.glob("held-*")]) >= count)
+
+    def open(self):
+        (self.folder / "open").touch()
+
+
+def totals(server, gate, held_step, is_held=lambda item: True):
+    """A broadcast join, a sum and a sort. The gate holds up some items of one step."""
+
+    def step(name, function=lambda item: item):
+        def call(item):
+            counter(name).add()
+            if name == held_step and is_held(item):
+                gate.hold()
+            return function(item)
+
+        return call
+
+    return (
+        server.read(NUMBERS)
+        .map(step("read", lambda number: (number % 10, number)))
+        .join(server.read(NAMES), on=0)
+        .map(step("joined", lambda pair: (pair[1][1], pair[0][1])))
+        .reduce_by_key(reducers.sum)
+        .map(step("summed"))
+        .sort(reverse=True)
+        .map(step("sorted"))
+    )
+
+
+def stages_of(handle):
+    return handle._monitor.status().progress.stages
+
+
+def stored(cluster, field):
+    return sum(getattr(node, field) for node in cluster.report().nodes.values())
+
+
+def check_outcome(cluster, job_id):
+    with cluster.server() as server:
+        handle = server.attach(job_id)
+        assert isinstance(handle, PipelineHandle)
+        assert handle.result(WAIT_S) == EXPECTED
+        assert handle.counters == CALLS
+        return handle.report
+
+
+def test_another_process_gets_the_items_of_a_script_that_was_killed(cluster, tmp_path):
+    script = f"""
+import os, pathlib, time
+from map_reduce import ServerInterface
+
+def after_the_death(number):
+    while not pathlib.Path({str(tmp_path / "dead")!r}).exists():
+        time.sleep(0.01)
+    return number % 7
+
+server = ServerInterface({str(cluster.nodes[0].address)!r}, quiet=True)
+handle = server.read(range(700)).map(after_the_death).count_by().sort().start()
+print(handle.id, flush=True)
+os.kill(os.getpid(), 9)
+"""
+    ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert ran.returncode == -signal.SIGKILL, ran.stderr
+    (tmp_path / "dead").touch()
+    with cluster.server() as server:
+        assert server.attach(ran.stdout.strip()).result(WAIT_S) == [(n, 100) for n in range(7)]
+
+
+def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, "read", lambda number: number == 399).start()
+    gate.await_workers()
+    eventually(lambda: handle.counters.get("joined", 0) >= 100)
+    cluster.kill(cluster.node_at(handle.master))
+    gate.open()
+    assert check_outcome(cluster, handle.id).masters > 1
+
+
+@pytest.mark.parametrize("step", ["summed", "sorted"])
+def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, server, tmp_path, step):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, step).start()
+    gate.await_workers()
+    master, before = handle.master, stages_of(handle)
+    cluster.kill(cluster.node_at(master))
+    eventually(lambda: handle.master not in (master, None) and handle.state != "waiting")
+    ended = [stage for stage in before if stage.fraction == 1]
+    assert len(ended) > 1
+    assert list(stages_of(handle)[: len(ended)]) == ended
+    gate.open()
+    assert check_outcome(cluster, handle.id).masters > 1
+
+
+def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, "summed").start()
+    gate.await_workers()
+    master = cluster.node_at(handle.master)
+    other = next(node for node in cluster.nodes if node is not master)
+    cluster.kill(master, other)  # so no node can take over
+    with cluster.server() as second:
+        assert isinstance(second.attach(handle.id), PipelineHandle)
+    cluster.heal()
+    gate.open()
+    check_outcome(cluster, handle.id)
+
+
+def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, "joined", lambda pair: pair[0][1] >= 100).start()
+    gate.await_workers(3)
+    assert stages_of(handle)[0].is_broadcast
+    cluster.kill(next(node for node in cluster.nodes if str(node.address) != handle.master))
+    gate.open()
+    check_outcome(cluster, handle.id)
+
+
+def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    first_stage_again = tmp_path / "restarted"
+
+    def pad(number):
+        assert not first_stage_again.exists()
+        return number, random.Random(number).randbytes(500)
+
+    def unpad(pair):
+        gate.hold()
+        return pair[0]
+
+    handle = server.read(NUMBERS).map(pad).sort(0, reverse=True).map(unpad).start()
+    gate.await_workers()
+    first_stage_again.touch()
+    cluster.restart_all()
+    gate.open()
+    with cluster.server() as second:
+        assert second.attach(handle.id).result(WAIT_S) == [*reversed(NUMBERS)]
+
+
+def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, "summed").start()
+    gate.await_workers()
+    handle.cancel()
+    with pytest.raises(JobCancelledError):
+        handle.result(WAIT_S)
+    phases = [stage.phase for stage in stages_of(handle)]
+    assert (phases[0], phases.count("cancelled"), phases[-1]) == ("done", 1, "waiting")
+    eventually(lambda: stored(cluster, "slots_busy") == 0)
+    handle.release()
+    eventually(lambda: stored(cluster, "blocks") == 0)
+
+
+def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
+    gate = Gate(tmp_path)
+    pipeline = server.read(range(3))
+    for _ in range(30):
+        pipeline = pipeline.map(abs).rebalance()
+    for stage in range(0, 20, 2):
+        handle = pipeline.map(lambda item: gate.hold()).start()
+        eventually(lambda handle=handle, stage=stage: stages_of(handle)[stage].phase == "done")
+        handle.cancel()
+        with pytest.raises(JobCancelledError):
+            handle.result(WAIT_S)
+
+
+def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, tmp_path):
+    needed, obsolete = Gate(tmp_path, "needed"), Gate(tmp_path, "obsolete")
+    handle = (
+        server.read(NUMBERS)
+        .map(lambda number: random.Random(number).randbytes(5000))
+        .sort()
+        .map(lambda data: needed.hold() or len(data))
+        .count_by()
+        .map(lambda pair: obsolete.hold() or pair)
+        .start()
+    )
+    copies_bytes = 3 * len(NUMBERS) * 5000
+    needed.await_workers()
+    eventually(lambda: copies_bytes <= stored(cluster, "block_bytes") < 1.2 * copies_bytes)
+    needed.open()
+    obsolete.await_workers()
+    eventually(lambda: stored(cluster, "block_bytes") < 0.1 * copies_bytes)
+    obsolete.open()
+    assert handle.result(WAIT_S) == [(5000, 400)]
+    eventually(lambda: stored(cluster, "blocks") == 0)
+
+
+def test_progress_does_not_go_down_from_stage_to_stage(server):
+    handle = totals(server, None, "").sort().distinct().start()
+    seen = [handle.progress]
+    while seen[-1].phase != "done":
+        assert handle.is_running
+        seen.append(handle.progress)
+    for field in ("fraction", "tasks_done", "records", "bytes_done", "elapsed_s"):
+        values = [getattr(progress, field) for progress in seen]
+        assert values == sorted(values), field
+    assert (seen[-1].fraction, seen[-1].records) == (1, len(NUMBERS) + len(NAMES))

@@ -1,0 +1,122 @@
+"""Random pipelines give what the same steps give on lists, and call each function once for each
+item: embedded, on a ring, with spilling, and in the simulator with faults."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+from random_pipelines import JOINS, Case, draw_case, join_lists
+from simulated_pipelines import full_memory, simulate_case
+
+from map_reduce import Options, ServerInterface
+from map_reduce.jobs.scheduling import stages
+from map_reduce.testing import ChaosCluster
+from map_reduce.testing.simulator.plan import draw_plan
+from simulation.jobs.mutants import STAGE_MUTANTS, mutated
+
+WAIT_S = 60
+SMALL = (0, 1, 5, 40, 40, 150)
+
+
+def seeds(everyday, long):
+    """A few seeds for each run of the suite, and others for the long one."""
+    more = pytest.param(range(everyday, everyday + long), marks=pytest.mark.long, id="more")
+    return pytest.mark.parametrize("seeds", [pytest.param(range(everyday), id="few"), more])
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface(slots=2, quiet=True) as interface:
+        yield interface
+
+
+@pytest.fixture(params=[True, False], ids=["broadcast", "shuffled"])
+def broadcasts(request, monkeypatch):
+    if not request.param:
+        monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
+    return request.param
+
+
+def check(case, seed=None):
+    """Run the case, and return its last status."""
+    handle = case.pipeline.start()
+    problem = case.wrong(handle.result(WAIT_S), handle.counters)
+    assert problem is None, f"seed {seed}: {problem}"
+    return handle._monitor.status()
+
+
+@seeds(20, 200)
+def test_embedded(server, broadcasts, seeds):
+    for seed in seeds:
+        seed = 2 * seed + broadcasts
+        check(draw_case(server, seed), seed)
+
+
+@pytest.mark.parametrize("how", JOINS)
+def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
+    left = [((1, None, 1, number)[number % 4], number) for number in range(400)]
+    right = [((None, 1, 3 * number)[min(number % 10, 2)], -number) for number in range(150)]
+    pipeline = server.read(left).join(server.read(right), on=0, how=how)
+    status = check(Case(pipeline, join_lists(left, right, how), False, {}))
+    assert status.progress.stages[0].is_broadcast == (broadcasts and how != "outer")
+
+
+@seeds(6, 100)
+def test_on_a_ring(seeds):
+    with ChaosCluster(3) as cluster, cluster.server() as server:
+        for seed in seeds:
+            check(draw_case(server, 1000 + seed), 1000 + seed)
+
+
+@seeds(4, 40)
+def test_with_spilling(server, seeds):
+    spilled_bytes = 0
+    for seed in seeds:
+        case = draw_case(server, 2000 + seed, sizes=(40, 3000))
+        plan = replace(draw_plan(3 * seed), acts=(), nodes=3, slots=1, splits=2, heavy=False)
+        verdict, work = simulate_case(case, plan, full_memory)
+        assert verdict.violation is None, f"seed {seed}: {verdict.violation}"
+        spilled_bytes += work.ending.figures.spilled_bytes
+    assert spilled_bytes
+
+
+@pytest.mark.long
+def test_a_join_and_a_sort_of_more_than_the_memory_of_workers(server):
+    def pad(number):
+        return number * 7919 % 30_000, random.Random(number).randbytes(5000)
+
+    side = server.read(range(30_000), options=Options(memory_mb_max=128)).map(pad)
+    pipeline = side.join(side, on=0).sort(lambda pair: 0).map(lambda pair: pair[0][0]).sort()
+    status = check(Case(pipeline, [*range(30_000)], True, {}))
+    assert status.figures.spilled_bytes
+    assert not any(stage.is_broadcast for stage in status.progress.stages)
+
+
+def simulate_seed(server, seed):
+    """With an odd seed, workers have no memory to spare, so joins are shuffled."""
+    case, plan = draw_case(server, seed, SMALL), draw_plan(seed, cancels=True)
+    return simulate_case(case, plan, full_memory if seed % 2 else None)
+
+
+@seeds(12, 120)
+def test_in_the_simulator_with_faults(server, seeds):
+    verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
+    assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
+    assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
+
+
+FOUND_BY = {
+    "stage-data-is-deleted-too-early": 0,
+    "stages-share-their-ledger": 0,
+    "a-takeover-forgets-the-stages": 0,
+}
+"""A seed that finds each."""
+
+
+@pytest.mark.parametrize("name", STAGE_MUTANTS)
+def test_the_judge_catches_mutants(server, name):
+    with mutated(name):
+        assert simulate_seed(server, FOUND_BY[name])[0].violation
+    assert simulate_seed(server, FOUND_BY[name])[0].violation is None

@@ -1,0 +1,233 @@
+"""Random pipelines, each with what the same steps give on lists.
+
+Items are (key, number) pairs. Every function counts its calls, so the counters of a run show
+whether it was called once for each item.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from typing import Any, NamedTuple
+
+from map_reduce import counter, reducers
+
+STEPS_MAX = 8
+ITEMS_MAX = 4000
+JOINS = ("inner", "left", "right", "outer", "semi", "anti")
+
+
+class Case(NamedTuple):
+    """A pipeline, its items, whether their order is specified, and the calls of its functions."""
+
+    pipeline: Any
+    items: list
+    is_ordered: bool
+    calls: dict
+
+    def wrong(self, items, counters):
+        """Return what is wrong with the outcome of a run, or None."""
+        if Counter(items) != Counter(self.items):
+            missing = [*Counter(self.items) - Counter(items)]
+            extra = [*Counter(items) - Counter(self.items)]
+            return f"missing: {missing[:5]}, extra: {extra[:5]}\n{self.pipeline}"
+        if self.is_ordered and items != self.items:
+            return f"the items are in another order\n{self.pipeline}"
+        calls = {name: count for name, count in self.calls.items() if count}
+        if counters != calls:
+            return f"the calls are {counters}, not {calls}\n{self.pipeline}"
+        return None
+
+
+def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600)):
+    """Return the case of a seed. Its inputs have some of these sizes."""
+    return _Drawer(server, seed, sizes).draw()
+
+
+def counted(name, function):
+    def call(*arguments):
+        counter(name).add()
+        return function(*arguments)
+
+    return call
+
+
+def group(items):
+    groups = {}
+    for key, number in items:
+        groups.setdefault(key, []).append(number)
+    return groups
+
+
+def join_lists(left, right, how):
+    rights, lefts = group(right), group(left)
+
+    def has(groups, key):
+        return key is not None and key in groups
+
+    if how in ("semi", "anti"):
+        return [item for item in left if has(rights, item[0]) == (how == "semi")]
+    pairs = [(one, (one[0], n)) for one in left if has(rights, one[0]) for n in rights[one[0]]]
+    if how in ("left", "outer"):
+        pairs += [(item, None) for item in left if not has(rights, item[0])]
+    if how in ("right", "outer"):
+        pairs += [(None, item) for item in right if not has(lefts, item[0])]
+    return pairs
+
+
+def digest(numbers):
+    """A number that depends on these and on their order."""
+    return hash(tuple(numbers)) % 1_000_003
+
+
+def unordered_digest(numbers):
+    return digest(sorted(numbers))
+
+
+def key_of(item):
+    return item[0]
+
+
+def none_first(item):
+    return (item[0] is not None, item[0] or 0)
+
+
+def merge_pair(pair):
+    left, right = (-1 if side is None else side[1] for side in pair)
+    return (pair[0] or pair[1])[0], digest((left, right))
+
+
+class _Drawer:
+    def __init__(self, server, seed, sizes):
+        self.server, self.sizes = server, sizes
+        self.random = random.Random(seed)
+        self.cases = []
+        self.name = ""
+
+    def draw(self):
+        kinds = [name for name in dir(self) if name.startswith("step_")]
+        kinds += ["step_join"] * 3 + ["step_sort", "step_concat"]
+        case = self.read()
+        for number in range(self.random.randint(1, STEPS_MAX)):
+            kind = self.random.choice(kinds)
+            self.name = f"{number} {kind}"
+            case = getattr(self, kind)(case)
+            self.cases.append(case)
+        return case
+
+    def read(self):
+        draw = self.random
+        size = draw.choice(self.sizes)
+        keys = [*range(draw.choice((3, 30, size + 1)))]
+        keys += [None] * draw.choice((0, 1, len(keys))) + [1] * draw.choice((0, len(keys)))
+        items = [(draw.choice(keys), draw.randrange(1000)) for _ in range(size)]
+        self.cases.append(Case(self.server.read(items), items, True, {}))
+        return self.cases[-1]
+
+    def other(self):
+        """A new input, or a branch of the pipeline."""
+        return self.read() if self.random.random() < 0.5 else self.random.choice(self.cases)
+
+    def then(self, case, pipeline, items, is_ordered=True, calls=None):
+        """The case after a step whose function is called for each item, or ``calls`` times."""
+        calls = {**case.calls, self.name: len(case.items) if calls is None else calls}
+        return Case(pipeline, list(items), case.is_ordered and is_ordered, calls)
+
+    def counted(self, function):
+        return counted(self.name, function)
+
+    def step_map(self, case):
+        keys = self.random.choice((2, 7, 500))
+
+        def rekey(item):
+            return item[1] % keys or None, digest((item[0] or 0, item[1]))
+
+        return self.then(case, case.pipeline.map(self.counted(rekey)), map(rekey, case.items))
+
+    def step_filter(self, case):
+        divisor = self.random.choice((1, 2, 5, 5, 5))
+
+        def keep(item):
+            return item[1] % divisor
+
+        return self.then(case, case.pipeline.filter(self.counted(keep)), filter(keep, case.items))
+
+    def step_flat_map(self, case):
+        def spread(item):
+            return [(item[0], item[1] + n) for n in range(item[1] % 4)]
+
+        items = [new for item in case.items for new in spread(item)]
+        return self.then(case, case.pipeline.flat_map(self.counted(spread)), items)
+
+    def step_map_batches(self, case):
+        name, size = self.name, self.random.choice((1, 7, 1000))
+
+        def shift(batch):
+            assert 0 < len(batch) <= size
+            counter(name).add(len(batch))
+            return [(key, number + 1) for key, number in batch]
+
+        items = [(key, number + 1) for key, number in case.items]
+        return self.then(case, case.pipeline.map_batches(shift, size=size), items)
+
+    def step_sample(self, case):
+        fraction = self.random.choice((0, 1, 1, 1))
+        return self.then(case, case.pipeline.sample(fraction), case.items * fraction, calls=0)
+
+    def step_rebalance(self, case):
+        return self.then(case, case.pipeline.rebalance(), case.items, calls=0)
+
+    def step_concat(self, case):
+        first, second = self.random.sample((case, self.other()), 2)
+        pipeline, calls = first.pipeline.concat(second.pipeline), first.calls | second.calls
+        is_ordered = first.is_ordered and second.is_ordered
+        return Case(pipeline, first.items + second.items, is_ordered, calls)
+
+    def step_group_by(self, case):
+        fold = digest if case.is_ordered else unordered_digest
+        groups = case.pipeline.group_by(self.counted(key_of))
+        pipeline = groups.map(self.counted(lambda pair: (pair[0], fold(n for _, n in pair[1]))))
+        items = [(key, fold(numbers)) for key, numbers in group(case.items).items()]
+        return self.then(case, pipeline, items, False, len(case.items) + len(items))
+
+    def step_reduce_by_key(self, case):
+        fold = digest if case.is_ordered else unordered_digest
+        pipeline = case.pipeline.reduce_by_key(self.counted(lambda key, numbers: fold(numbers)))
+        items = [(key, fold(numbers)) for key, numbers in group(case.items).items()]
+        return self.then(case, pipeline, items, False, len(items))
+
+    def step_sum(self, case):
+        items = [(key, sum(numbers)) for key, numbers in group(case.items).items()]
+        return self.then(case, case.pipeline.reduce_by_key(reducers.sum), items, False, 0)
+
+    def step_count_by(self, case):
+        items = Counter(map(key_of, case.items)).items()
+        return self.then(case, case.pipeline.count_by(self.counted(key_of)), items, False)
+
+    def step_distinct(self, case):
+        if not case.is_ordered:
+            return self.then(case, case.pipeline.distinct(), dict.fromkeys(case.items), False, 0)
+        items = [(key, numbers[0]) for key, numbers in group(case.items).items()]
+        return self.then(case, case.pipeline.distinct(self.counted(key_of)), items, False)
+
+    def step_sort(self, case):
+        """Equal keys keep their order, so they are only left equal if that is specified."""
+        reverse, key, list_key = self.random.random() < 0.5, key_of, none_first
+        if not case.is_ordered:
+            key = list_key = lambda item: (*none_first(item), item[1])
+        pipeline = case.pipeline.sort(self.counted(key), reverse=reverse)
+        items = sorted(case.items, key=list_key, reverse=reverse)
+        return self.then(case, pipeline, items)._replace(is_ordered=True)
+
+    def step_join(self, case):
+        left, right = self.random.sample((case, self.other()), 2)
+        rights = Counter(key for key, _ in right.items if key is not None)
+        is_large = sum(rights[key] for key, _ in left.items) > ITEMS_MAX
+        how = self.random.choice(JOINS[-2:] if is_large else JOINS)
+        pipeline = left.pipeline.join(right.pipeline, on=self.counted(key_of), how=how)
+        items = join_lists(left.items, right.items, how)
+        calls = len(left.items) + len(right.items)
+        if how not in ("semi", "anti"):
+            pipeline, items = pipeline.map(self.counted(merge_pair)), [*map(merge_pair, items)]
+            calls += len(items)
+        return Case(pipeline, items, False, left.calls | right.calls | {self.name: calls})
