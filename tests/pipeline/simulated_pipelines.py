@@ -5,13 +5,16 @@ from __future__ import annotations
 import io
 import itertools
 import tempfile
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 from msgspec.structs import replace
 
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.job import Job
+from map_reduce.jobs.executor import output_store
 from map_reduce.messages import InlineItems, StagePlan
 from map_reduce.pickling.results import read_result_lists
 from map_reduce.pipeline.plan import StoreItems
@@ -66,8 +69,13 @@ class PipelineWork(UserWork):
 
 
 def simulate_case(case, plan, create_gauge=None):
-    """Return the verdict and the work of a run, with the plan's faults in any of its stages."""
-    with tempfile.TemporaryDirectory() as folder:
+    """Return the verdict and the work of a run, with the plan's faults in any of its stages.
+
+    With most seeds, even small outputs are stored as blocks, which can be deleted too early.
+    """
+    limits = {"KEPT_INLINE_BYTES_MAX": 0, "INLINE_RESULT_BYTES_MAX": 0}
+    in_blocks = mock.patch.multiple(output_store, **limits) if plan.seed % 5 else nullcontext()
+    with tempfile.TemporaryDirectory() as folder, in_blocks:
         work = PipelineWork(case, Path(folder), create_gauge)
         plan = spread_over_stages(plan, len(work.planned.plan.stages))
         return run_job_plan(plan, work, cluster=CheckedCluster), work

@@ -199,6 +199,20 @@ def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server
         assert second.attach(handle.id).result(WAIT_S) == [*reversed(NUMBERS)]
 
 
+def test_later_stages_need_none_of_the_nodes_on_which_the_job_began(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, "read").start()
+    gate.await_workers()
+    first_nodes = cluster.running
+    cluster.add_all(3)
+    for node in first_nodes:
+        cluster.await_copies()
+        cluster.stop(node)
+    cluster.await_copies()
+    gate.open()
+    check_outcome(cluster, handle.id)
+
+
 def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()

@@ -235,9 +235,11 @@ class JobMaster:
     def was_master(self) -> bool:
         return self._scheduler is not None
 
-    def status(self, message: GetJob) -> JobStatus:
+    def status(self, message: GetJob) -> JobStatus | Busy:
         """Answer a client's request for the job's progress and results."""
         with self._lock:
+            if self._stages is None and self._seen_epoch:
+                return Busy()  # without the specification, a pipeline would look like a plain job
             ending, first_part = self._ending, message.first_part
             with_details = message.tally or (ending is not None and not first_part)
             parts = () if ending is None else ending.parts

@@ -46,6 +46,7 @@ from map_reduce.messages import (
     Message,
     NoJob,
     Progress,
+    StageProgress,
     WatchJobs,
     names,
 )
@@ -363,6 +364,9 @@ class Watcher:
             birth = Birth.decode(spec.birth, job_id)
             with self._lock:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
+                if spec.plan is not None:  # a client that attaches must learn that it is a pipeline
+                    stages = tuple(StageProgress(stage.name) for stage in spec.plan.stages)
+                    job.progress = Progress(stages=stages)
                 job.birth = birth
             return birth
         return job.birth
