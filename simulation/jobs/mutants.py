@@ -86,20 +86,6 @@ def _deleting_all_outputs(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda self, has_ended: original(self, has_ended=True)
 
 
-def _in_one_ledger(original: Callable[..., Any]) -> Callable[..., Any]:
-    def change(self: Any, *given: Any) -> Any:
-        stage, self.stage = self.stage, 0
-        steps = original(self, *given)
-        effect = next(steps)
-        self.stage = stage
-        try:
-            steps.send((yield effect))
-        except StopIteration as end:
-            return end.value
-
-    return change
-
-
 def _without_stage_ends(self: Any) -> Any:
     yield from ()
     return []
@@ -152,7 +138,7 @@ STAGE_MUTANTS: dict[str, JobMutant] = {
         _deleting_all_outputs(stages.StageSequence.obsolete_data),
     ),
     "stages-share-their-ledger": JobMutant(
-        journal.Journal, "_change", _in_one_ledger(journal.Journal._change)
+        journal.Journal, "_record", lambda self, label: self._birth.record(label)
     ),
     "a-takeover-forgets-the-stages": JobMutant(
         journal.Journal, "read_stage_ends", _without_stage_ends

@@ -49,7 +49,7 @@ from map_reduce.records.lease import (
     write_as_owner,
 )
 from map_reduce.records.paxos import ChangeOutcome
-from map_reduce.records.record import Birth
+from map_reduce.records.record import Birth, Record
 from map_reduce.records.steps import ChangeRecord, FindSilentMembers
 from map_reduce.transport import Clock
 from map_reduce.util.lazy import LazyLogger
@@ -121,6 +121,7 @@ class Journal:
         self.stage = 0  # whose ledger is read and written
         self._clock = clock
         self._birth = birth
+        self._members = birth.members  # of the job's own record, at its last change
         self._me = me
         self._lease_now_s = lease_s
         self.lock = threading.Lock()
@@ -226,7 +227,8 @@ class Journal:
         """
         if self._clock.now_s() < self._create_at_s:
             return
-        for label in self._uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
+        uncreated = self._uncreated  # the next stage can begin meanwhile
+        for label in uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
             try:
                 lease = yield from self._change(label, seal_record(self.epoch, self._me))
             except ClusterError as error:
@@ -236,13 +238,14 @@ class Journal:
                 self._create_at_s = self._clock.now_s() + CREATE_SHARDS_RETRY_S
                 return
             self._check(lease)
-            self._uncreated.pop()
+            uncreated.pop()
 
     def _write_stage_end(self, end: StageEnd) -> Steps[None]:
         name = names.stage_end(self.job_id, self.epoch, self.stage)
         ref: BlockRef = yield StoreBlock(name, end.encode())
         self._uncreated = []
-        yield from self._write_state(JobState(stages=(*self.state.stages[: self.stage - 1], ref)))
+        stages = (*self.state.stages[: self.stage - 1], ref)
+        yield from self._write_state(JobState(stages=stages, shard_members=self._members))
 
     def _write_state(self, state: JobState) -> Steps[None]:
         def payload(stored: bytes) -> bytes:
@@ -264,13 +267,18 @@ class Journal:
         return msgspec.structs.replace(ending, parts=(), parts_ref=ref)
 
     def _change(self, label: str, change: ValueChange, within_s: float = WITHIN_S) -> Steps[Lease]:
-        if label and self.stage:
-            label = f"stage/{self.stage}/{label}"
-        settled: ChangeOutcome = yield ChangeRecord(self._birth.record(label), change, within_s)
+        settled: ChangeOutcome = yield ChangeRecord(self._record(label), change, within_s)
         self.wrote_s = self._clock.now_s()
         if not label:
-            self.renewed_s = self.wrote_s
+            self.renewed_s, self._members = self.wrote_s, settled.state.configs[-1]
         return Lease.decode(settled.state.value)
+
+    def _record(self, label: str) -> Record:
+        """Return a shard of the current stage, or for "" the job's own record."""
+        if not (label and self.stage):
+            return self._birth.record(label)
+        record = self._birth.record(f"stage/{self.stage}/{label}")
+        return record._replace(members=self.state.shard_members or record.members)
 
     def _check(self, lease: Lease) -> None:
         if lease.epoch != self.epoch:

@@ -35,6 +35,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.records import Config
 
 MAPS_PER_SHARD_MAX = 256
 FINALS_PER_SHARD = 64
@@ -207,13 +208,15 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
 
     ``cuts`` are the ends of the reduce tasks' ranges of partitions, or None until they are cut.
     ``cancel`` is the reason why a client wants the job to end, or "". ``stages`` are the blocks
-    with the ends of the stages that are done; ``cuts`` belong to the next one.
+    with the ends of the stages that are done; ``cuts`` belong to the next one. Its shards
+    begin with ``shard_members``, since the job's first members may be gone by then.
     """
 
     cuts: tuple[int, ...] | None = None
     ending: JobEnd | None = None
     cancel: str = ""
     stages: tuple[BlockRef, ...] = ()
+    shard_members: Config = ()
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
