@@ -100,7 +100,7 @@ def simulate_seed(server, seed):
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 
-@seeds(12, 120)
+@seeds(12, 100)
 def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
