@@ -13,7 +13,8 @@ from simulated_pipelines import full_memory, simulate_case
 from map_reduce import Options, ServerInterface
 from map_reduce.jobs.scheduling import stages
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.simulator.plan import draw_plan
+from map_reduce.testing.simulator import pool
+from map_reduce.testing.simulator.plan import JobFault, draw_plan
 from simulation.jobs.mutants import STAGE_MUTANTS, mutated
 
 WAIT_S = 60
@@ -105,6 +106,19 @@ def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
+
+
+def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server, monkeypatch):
+    """The end of each stage renews the lease, so no other renewal is ever due."""
+    monkeypatch.setattr(pool, "WORK_MS", (40, 40))
+    pipeline = server.read([1])
+    for _ in range(40):
+        pipeline = pipeline.map(abs).rebalance()
+    plan = replace(draw_plan(360), acts=(JobFault(500_000, "cancel", (2,)),), submitted=True)
+    monkeypatch.setattr("simulated_pipelines.spread_over_stages", lambda plan, stages: plan)
+    verdict, work = simulate_case(Case(pipeline, [1], True, {}), plan)
+    assert verdict.violation is None
+    assert work.ending is None, "it has a result"
 
 
 @pytest.mark.parametrize("name", STAGE_MUTANTS)

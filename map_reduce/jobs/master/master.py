@@ -619,8 +619,8 @@ class JobMaster:
     def _schedule_write(self) -> None:
         """Renew the lease if that is due; otherwise write the waiting batch.
 
-        The lease comes first, because a large job always has a batch to write. The renewal also
-        reads what other nodes have left in the record for this master, such as a cancellation.
+        The lease comes first, because a large job always has a batch to write. Each write of the
+        job's record also reads what other nodes have left there, such as a cancellation.
         """
         with self._lock:
             journal = self._journal
@@ -636,10 +636,10 @@ class JobMaster:
     def _write(self, journal: Journal, batch: Commit | None) -> Steps[None]:
         try:
             if batch is None:
-                cancel = (yield from journal.renew()).cancel
-                self._cancel = cancel or self._cancel
+                yield from journal.renew()
             else:
                 yield from journal.write(batch)
+            self._cancel = journal.state.cancel or self._cancel
         except Fenced as fenced:
             self.put(_Superseded(fenced.lease))
             return  # nothing is written any more
