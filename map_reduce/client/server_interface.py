@@ -124,7 +124,8 @@ class ServerInterface:
             self._access.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
-        self._at_exit = partial(_at_exit, self._access, self._started)
+        self._pipeline_inputs: weakref.WeakSet[Dataset] = weakref.WeakSet()
+        self._at_exit = partial(_at_exit, self._access, self._started, self._pipeline_inputs)
         atexit.register(self._at_exit)
         # Any thread can run the garbage collector, even one of the node's own, so the session is
         # closed in a new thread.
@@ -418,7 +419,7 @@ class ServerInterface:
 
     def close(self) -> None:
         """End an embedded node, or close the connections to a cluster. You can call it again."""
-        self._access.close()
+        _release_and_close(self._access, self._pipeline_inputs)
         self._finalizer.detach()
         atexit.unregister(self._at_exit)
 
@@ -439,9 +440,15 @@ class ServerInterface:
             self._access,
             show_progress=self._progress,
             keeper=self,
-            store=partial(self.dataset, name="input of a pipeline"),
+            store=self._store_pipeline_input,
             on_start=self._note_start,
         )
+
+    def _store_pipeline_input(self, data: Any) -> Dataset:
+        dataset = self.dataset(data, name="input of a pipeline")
+        with self._lock:
+            self._pipeline_inputs.add(dataset)
+        return dataset
 
     def _note_start(self, job: JobControl) -> None:
         with self._lock:
@@ -463,7 +470,7 @@ class ServerInterface:
             raise
 
 
-def _at_exit(access: Session, started: Iterable[JobControl]) -> None:
+def _at_exit(access: Session, started: Iterable[JobControl], inputs: Iterable[Dataset]) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
         interrupt = getattr(sys, "last_value", None)
@@ -471,6 +478,15 @@ def _at_exit(access: Session, started: Iterable[JobControl]) -> None:
             _on_interrupt(access, interrupt, started)
         elif interrupt is None:
             _warn_of_unfinished(access, started)
+    finally:
+        _release_and_close(access, inputs)
+
+
+def _release_and_close(access: Session, inputs: Iterable[Dataset]) -> None:
+    """Close the session. The inputs that were stored for pipelines stay only if one still runs."""
+    try:
+        for dataset in list(inputs):
+            dataset.release()
     finally:
         access.close()
 

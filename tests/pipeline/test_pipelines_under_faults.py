@@ -272,3 +272,11 @@ def test_progress_does_not_go_down_from_stage_to_stage(server):
         values = [getattr(progress, field) for progress in seen]
         assert values == sorted(values), field
     assert (seen[-1].fraction, seen[-1].records) == (1, len(NUMBERS) + len(NAMES))
+
+
+def test_a_stored_iterator_is_deleted_when_its_script_ends(cluster, server):
+    with cluster.server() as other:
+        squares = other.read(number * number for number in range(100))
+        assert squares.count() == squares.count() == 100
+        eventually(lambda: [job.name for job in server.jobs()] == ["input of a pipeline"])
+    eventually(lambda: server.jobs() == [])
