@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
@@ -13,6 +13,7 @@ from map_reduce.client.results.fetch import read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.errors import JobError
 from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
+from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class PipelineHandle(JobControl, Generic[T]):
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
-                self._results = list(self._read_items(self._await_items(start_s, timeout_s)))
+                self._results = self._read_list(self._await_items(start_s, timeout_s))
                 self._finish()
             items: list[T] = self._results
             return items
@@ -137,13 +138,20 @@ class PipelineHandle(JobControl, Generic[T]):
         yield from self._read_items(status)
         self._finish()
 
-    def _read_items(self, status: JobStatus) -> Iterator[T]:
-        for part in self._reader.parts(status):
-            yield from self._read_part(part)
+    def _read_list(self, status: JobStatus) -> list[T]:
+        items: list[T] = []
+        for batch in self._read_batches(self._reader.parts(status)):
+            with gc_paused():
+                items += batch
+        return items
 
-    def _read_part(self, part: OutputPart) -> Iterator[Any]:
-        for keys, values in read_part_lists(part, self._access, self.id):
-            yield from zip(keys, values, strict=True) if keys else values
+    def _read_items(self, status: JobStatus) -> Iterator[T]:
+        return chain.from_iterable(self._read_batches(self._reader.parts(status)))
+
+    def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
+        for part in parts:
+            for keys, values in read_part_lists(part, self._access, self.id):
+                yield zip(keys, values, strict=True) if keys else values
 
     def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:
         if self._results is not None:
@@ -151,4 +159,4 @@ class PipelineHandle(JobControl, Generic[T]):
         part = next((part for part in status.parts if part.records), None)
         if part is None or part.form or part.size_bytes > PREVIEW_BYTES_MAX:
             return ()
-        return list(islice(zip(self._read_part(part)), PREVIEW_ITEMS_MAX))
+        return list(islice(zip(chain.from_iterable(self._read_batches([part]))), PREVIEW_ITEMS_MAX))
