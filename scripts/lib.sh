@@ -241,6 +241,11 @@ prepare() {
                 install_package requirements-dev.txt "and Dask, Ray and Spark" \
                     --editable '.[test,dask,ray,spark]'
                 ;;
+            benchmark)
+                all='core benchmark'
+                install_package constraints.txt "and DuckDB and Polars" \
+                    --editable '.[parquet]' duckdb polars
+                ;;
             docs)
                 all='core docs'
                 install_package requirements-dev.txt "and what makes the site" --editable '.[docs]'

@@ -17,6 +17,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -122,6 +123,16 @@ def isolated_environment() -> Iterator[dict[str, str]]:
         }
 
 
+def wait(child: subprocess.Popen[bytes], timeout_s: float) -> int:
+    """Like ``child.wait(timeout_s)``, which polls and so notices the end up to 50 ms late."""
+    waiter = threading.Thread(target=child.wait, daemon=True)
+    waiter.start()
+    waiter.join(timeout_s)
+    if child.returncode is None:
+        raise subprocess.TimeoutExpired(child.args, timeout_s)
+    return child.returncode
+
+
 def run(command: Sequence[str], env: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> str:
     """Return the standard output of a successful program.
 
@@ -139,7 +150,7 @@ def run(command: Sequence[str], env: Mapping[str, str], timeout_s: float = TIMEO
             start_new_session=True,
         )
         try:
-            status = child.wait(timeout_s)
+            status = wait(child, timeout_s)
         except BaseException as reason:
             # After a timeout or Ctrl-C, kill the whole session that was started above.
             with contextlib.suppress(ProcessLookupError):

@@ -22,6 +22,7 @@ SCRIPTS = (
     "test",
     "check",
     "bench",
+    "benchmark",
     "lock",
     "simulate",
     "sanitize",
@@ -99,7 +100,7 @@ def test_help_prints_the_usage(name: str) -> None:
     assert f"scripts/{name}" in result.stdout
 
 
-@pytest.mark.parametrize("name", ["demo", "check", "bench", "lock", "wheels"])
+@pytest.mark.parametrize("name", ["demo", "check", "bench", "benchmark", "lock", "wheels"])
 def test_unknown_argument_is_named(name: str) -> None:
     result = run(ROOT / "scripts" / name, "--nonsense")
     assert result.returncode == 1

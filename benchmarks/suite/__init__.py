@@ -1,0 +1,1 @@
+"""The suite of everyday jobs that ``scripts/benchmark`` runs; ``compare.py`` is its program."""
