@@ -34,10 +34,10 @@ FORK = multiprocessing.get_context("fork")
 def blocks_of(path: Path, part: int, has_header: bool) -> Iterator[list[str]]:
     """Yield the lines that begin in one of the equal byte ranges of a file."""
     size = path.stat().st_size
-    end = size * (part + 1) // PARTS
+    start, end = size * part // PARTS, size * (part + 1) // PARTS
     with open(path, "rb") as file:
-        if part or has_header:
-            file.seek(max(0, size * part // PARTS - 1))
+        if start or has_header:
+            file.seek(max(0, start - 1))
             file.readline()
         while (left := end - file.tell()) > 0:
             block = file.read(min(left, BLOCK_BYTES) - 1) + file.readline()
@@ -109,7 +109,7 @@ def group_part(name: str, path: Path, part: int) -> dict[Any, list[Any]]:
 
 
 def group_and_reduce(name: str, path: Path) -> dict[Any, Any]:
-    reduce, groups = WORKLOADS[name].reduce, defaultdict(list)
+    reduce, groups = WORKLOADS[name].reduce, defaultdict[Any, list[Any]](list)
     for part in in_processes(partial(group_part, name, path)):
         for key, values in part.items():
             groups[key] += values

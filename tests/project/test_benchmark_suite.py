@@ -24,12 +24,19 @@ def benchmark(folder, *flags):
     )
 
 
-@pytest.mark.long
-def test_every_workload_has_the_same_answer_by_hand_and_with_map_reduce(tmp_path):
-    done = benchmark(tmp_path, "--data", "inputs", "--contenders", "by-hand", "map-reduce")
+@pytest.mark.parametrize(
+    "names",
+    [
+        pytest.param(["sort", "revenue", "latest", "ready-log"], id="some"),
+        pytest.param(list(WORKLOADS), id="all", marks=pytest.mark.slow),
+    ],
+)
+def test_the_answers_by_hand_and_of_map_reduce_are_equal(tmp_path, names):
+    flags = "--contenders", "by-hand", "map-reduce", "--workloads", *names
+    done = benchmark(tmp_path, "--data", "inputs", *flags)
     assert done.returncode == 0, done.stderr
     rows = [line.split(" | ") for line in done.stdout.splitlines() if "`" in line]
-    assert [row[1] for row in rows] == [f"`{name}`" for name in WORKLOADS]
+    assert [row[1] for row in rows] == [f"`{name}`" for name in names]
     assert "–" not in done.stdout
 
 
