@@ -10,11 +10,13 @@
 
 #include "allocator.h"
 #include "collect.h"
+#include "csv_parser.h"
 #include "lines.h"
 #include "lists.h"
 #include "lookup.h"
 #include "maps.h"
 #include "pairs.h"
+#include "rows.h"
 #include "table_type.h"
 
 /* Increase this when the arguments or results of a function change; util/native.py accepts no other version. */
@@ -25,6 +27,7 @@ init_module(PyObject *module)
 {
     int failed = PyModule_AddIntConstant(module, "VERSION", VERSION) < 0;
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
+    failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;

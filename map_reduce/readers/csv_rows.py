@@ -2,7 +2,7 @@
 
 A row can continue over several lines if a quoted field contains line ends. So text is cut only at
 line ends where no such field is open (``csv_quotes.py``), and the rows of the parts are those of
-the whole file.
+the whole file. If there is a compiled part, it parses the plain rows (``csv_batches.py``).
 
 This module is imported only if there is CSV to read.
 """
@@ -25,6 +25,7 @@ import msgspec
 from map_reduce.counters import STRAY_QUOTES, counter
 from map_reduce.errors import InputUnreadableError, shortened
 from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.csv_batches import create_parser, read_csv_batches
 from map_reduce.readers.csv_dialect import (
     BYTE_ORDER_MARK,
     END_SENTINEL,
@@ -50,9 +51,6 @@ ROW_BYTES_MAX = 64 << 20
 
 
 COLUMNS_IN_CODE_MAX = 200
-
-
-BATCH_LINES = 1 << 9
 
 
 _END_OF_DOS = "\x1a"
@@ -97,7 +95,7 @@ class CsvRows(RecordKind):
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        return CsvReader(lines).read(super().read(lines, pieces, first_line))
+        return CsvReader(lines).read(pieces, first_line)
 
     def sign(self, format: TextFormat) -> LineEnds | None:
         return quote_finder(format) if self.rows.quoted else None
@@ -152,20 +150,27 @@ class CsvReader:
         rows = lines.format.rows
         self._lines = lines
         self._separator = rows.separator or ","
-        self._columns = rows.columns
+        self._columns = tuple(map(sys.intern, rows.columns))  # as the keys in user code are
         self._named = rows.named
         self._reader = partial(csv_reader, separator=self._separator, quoted=rows.quoted)
         self._names = [*rows.columns] if rows.named and len(rows.columns) > 1 else None
         self._header = [*rows.header] if self._names and rows.header else None
         self._has_warned = False
         self._has_rows = False
-        self._to_dicts = _dict_builder(rows.columns)
+        self._to_dicts = _dict_builder(self._columns)
 
-    def read(self, numbered: Iterator[NumberedRecords]) -> Iterator[NumberedRecords]:
+    def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+        """Do what :meth:`RecordKind.read` does."""
         pending: list[Any] = []  # lines whose first row may be incomplete
         first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
-        for numbers, lines, bytes_in in _in_small_batches(_without_marks(numbered)):
+        parser = create_parser(self._lines, self._columns, filter(None, (self._names, self._header)))
+        batches = read_csv_batches(self._lines, pieces, first_line, parser, lambda: bool(pending))
+        for numbers, lines, bytes_in, is_parsed in batches:
+            if is_parsed:
+                self._has_rows = True
+                yield numbers, lines, bytes_in
+                continue
             if not pending:
                 first = numbers[0]
             pending += lines
@@ -395,27 +400,3 @@ def _dict_builder(columns: tuple[str, ...]) -> Callable[[list[list[str]]], list[
     source = f"lambda rows: [{{{items}}} for ({', '.join(cells)},) in rows]"
     make: Any = eval(f"lambda {', '.join(names)}: {source}", {})
     return make(*columns)  # type: ignore[no-any-return]
-
-
-def _without_marks(numbered: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
-    """Remove byte-order marks from the beginnings of lines: joined files have some."""
-    for numbers, lines, bytes_in in numbered:
-        try:
-            is_marked = BYTE_ORDER_MARK in "".join(lines)
-        except TypeError:  # some are Undecodable
-            is_marked = True
-        if is_marked:
-            lines = [line.lstrip(BYTE_ORDER_MARK) if type(line) is str else line for line in lines]
-        yield numbers, lines, bytes_in
-
-
-def _in_small_batches(numbered: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
-    """Yield the same lines in small groups, so that their rows stay in a processor's cache until
-    they are mapped: a row needs many times the memory of its line."""
-    before = 0
-    for numbers, lines, bytes_in in numbered:
-        for start in range(0, len(lines), BATCH_LINES):
-            end = min(start + BATCH_LINES, len(lines))
-            read = before + (bytes_in - before) * end // len(lines)
-            yield numbers[start:end], lines[start:end], read
-        before = bytes_in

@@ -17,6 +17,7 @@ from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
 from map_reduce.readers.pyarrow_import import import_pyarrow
+from map_reduce.util.native import compiled
 
 BATCH_ROWS = 1 << 12
 
@@ -38,6 +39,8 @@ def lazy_frame_method(data: object) -> str:
 
 def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
     """Return the rows of some columns as dicts. A pickled :class:`DataFrameRows` calls this."""
+    if compiled is not None:
+        return compiled.rows_of(tuple(names), tuple(map(tuple, columns)))
     return [dict(row) for row in map(zip, repeat(names), zip(*columns, strict=True))]
 
 

@@ -137,6 +137,14 @@ class CompiledPairs(Protocol):
     def __len__(self) -> int: ...
 
 
+class CompiledCsvParser(Protocol):
+    """Parses the plain rows of CSV (``native/csv_parser.h``)."""
+
+    def parse(self, data: bytes, start: int, rows_max: int, /) -> tuple[list[Any], int]:
+        """Return the rows of complete lines from ``data[start]`` on, up to the first one that
+        Python must read; and the position after them. Each row is one line."""
+
+
 class Compiled(Protocol):
     """The functions of ``native/`` for pairs and groups.
 
@@ -226,6 +234,25 @@ class Compiled(Protocol):
     Lookup: type[Any]
     """``Lookup(data, count, seeds)`` has ``get``, ``[]`` and ``in`` for ``count`` pickled results
     (``native/lookup.h``). Raises ValueError if they are not of that kind."""
+
+    def CsvParser(
+        self,
+        separator: str,
+        quoted: bool,
+        encoding: str,
+        columns: tuple[str, ...],
+        named: bool,
+        headers: tuple[tuple[str, ...], ...],
+        /,
+    ) -> CompiledCsvParser:
+        """Return a parser that stops at rows that equal one of ``headers``. The other arguments are
+        as in :class:`~map_reduce.messages.splits.Rows`. Raises ValueError if the separator is
+        unusual, or if named rows have no columns."""
+
+    def rows_of(
+        self, names: tuple[Any, ...], columns: tuple[tuple[Any, ...], ...], /
+    ) -> list[dict[Any, Any]]:
+        """Return the rows of some columns as dicts."""
 
     def AsciiLines(self, data: bytes, /) -> Iterator[str]:
         """Return an iterator over what :func:`lines_of` returns, which knows how many are left

@@ -268,10 +268,12 @@ def test_bad_records_are_named_and_the_others_are_kept(tmp_path: Path, kind: typ
         b'a,b\n1,2\n1,\xff\n1,2,3\n3,4\n' if kind is Csv else b'\n{"a": 1}\n"\xff"\n{"a"\n2\n'
     )  # fmt: skip
     [split] = plan_file_splits(describe_input(kind(path)), 2).splits  # type: ignore[arg-type]
-    [batch] = read_batches(split, None, keep_bad=True)
-    assert list(batch.keys) == [1, 2, 3, 4]
-    assert [type(value) is Undecodable for value in batch.values] == [False, True, True, False]
-    assert describe_record(split, batch, 2) == f"line 3 of {path}"
+    batches = read_batches(split, None, keep_bad=True)
+    places = [(batch, at) for batch in batches for at in range(len(batch.values))]
+    assert [batch.keys[at] for batch, at in places] == [1, 2, 3, 4]
+    is_bad = [type(batch.values[at]) is Undecodable for batch, at in places]
+    assert is_bad == [False, True, True, False]
+    assert describe_record(split, *places[2]) == f"line 3 of {path}"
     path.write_text('a,b\n1,2\n1,"2\n3,4\n')
     [split] = plan_file_splits(describe_input(Csv(path)), 2).splits  # type: ignore[arg-type]
     *_, last = read_batches(split, None, keep_bad=True)

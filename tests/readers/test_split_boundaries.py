@@ -17,7 +17,7 @@ from reader_helpers import blocks, records_of, shrink
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
-from map_reduce.readers import csv_rows, line_endings
+from map_reduce.readers import csv_batches, line_endings
 from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.storage.local import OpenFile
 
@@ -47,7 +47,7 @@ def check_cuts(
         with pytest.MonkeyPatch.context() as patch:
             shrink(patch, draw.randint(4, 60), draw.randint(1, 50))
             patch.setattr(line_endings, "BACKWARDS_BYTES_MIN", draw.choice([4, 16, 64]))
-            patch.setattr(csv_rows, "BATCH_LINES", draw.randint(1, 9))
+            patch.setattr(csv_batches, "BATCH_LINES", draw.randint(1, 9))
             assert read(files, **how) == expected, data
             assert read_splits(blocks(describe_input(files), path.parent), **how) == expected, data
 
