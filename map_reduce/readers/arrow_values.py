@@ -12,6 +12,7 @@ need pandas where it is missing, become placeholders (``placeholders.py``).
 from __future__ import annotations
 
 import datetime
+import decimal
 import json
 import uuid
 from collections.abc import Callable, Iterator
@@ -30,6 +31,9 @@ Converter = Callable[[Any], Any]
 _VALUE_ERRORS = (ValueError, OverflowError, pa.ArrowNotImplementedError)
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 24 * 60 * 60 * 10**9
+
+PARSED_VALUES_MIN = 1 << 6
+"""Shorter columns are not converted through text, which needs an import of about 50 ms."""
 
 
 class _Column(NamedTuple):
@@ -56,7 +60,7 @@ def column_values(
     convert = _converter(_Column(name, PandasValue if to_pickle else pandas_value), field)
     try:
         try:
-            return column.to_pylist() if convert is None else [*map(convert, column)]
+            return _to_list(column) if convert is None else [*map(convert, column)]
         except _VALUE_ERRORS:
             return [*_one_by_one(name, column, convert or _as_py, problems)]
     except KeyError as error:  # of zoneinfo or pytz
@@ -64,6 +68,33 @@ def column_values(
             f"column {name!r} has a time zone that is unknown here ({error}). Install or update "
             "tzdata on every node, or read only other columns"
         ) from error
+
+
+def _to_list(column: Any) -> list[Any]:
+    """Return what ``to_pylist`` returns. That is slow for dates, timestamps and decimals, so Arrow
+    writes these as text, and Python parses it."""
+    kind = column.type
+    if len(column) >= PARSED_VALUES_MIN:
+        if types.is_date32(kind):
+            return _parse_as_text(column, datetime.date.fromisoformat)
+        if types.is_decimal(kind):
+            return _parse_as_text(column, decimal.Decimal)
+        if types.is_timestamp(kind) and not kind.tz:
+            return _parse_as_text(column, datetime.datetime.fromisoformat)
+        if types.is_timestamp(kind) and column.null_count < len(column):
+            zone = column.drop_null()[0].as_py().tzinfo
+            parse = datetime.datetime.fromisoformat
+            in_utc = column.cast(pa.timestamp(kind.unit))
+            return _parse_as_text(in_utc, lambda text: parse(f"{text}+00:00").astimezone(zone))
+    values: list[Any] = column.to_pylist()
+    return values
+
+
+def _parse_as_text(column: Any, parse: Callable[[str], Any]) -> list[Any]:
+    texts = column.cast(pa.string()).to_pylist()
+    if not column.null_count:
+        return [*map(parse, texts)]
+    return [None if text is None else parse(text) for text in texts]
 
 
 def _one_by_one(

@@ -5,7 +5,8 @@ Each value is in a line. The items of an array are first converted to lines (``j
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import io
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -24,45 +25,29 @@ _BLANK_CHARACTERS = " \t\r\n\x1a" + _IGNORED_PREFIXES
 
 _ONE_PER_LINE_ADVICE = "If it has several values, put each on a line, for example with jq -c . FILE"
 
+_decode = msgspec.json.Decoder().decode
 
-class ValueLine(RecordKind):
-    """A value in each line that is not empty."""
+_DECODING_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
+
+
+class JsonLine(RecordKind):
+    """A JSON value in each line that is not empty."""
 
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
-            try:
-                values = self.parse_all(texts)
-            except Exception:  # noqa: BLE001  each line shows below what is wrong with it
-                pairs = [
-                    (number, text if type(text) is Undecodable else self.parse(lines, number, text))
-                    for number, text in zip(numbers, texts, strict=True)
-                    if type(text) is Undecodable or text.strip(_BLANK_CHARACTERS)
-                ]
-                numbers, values = [number for number, _ in pairs], [value for _, value in pairs]
+        number = first_line
+        for data, bytes_in in lines.whole(pieces):
+            numbers: Sequence[int]
+            if lines.is_plain and (values := _parse_all(io.BytesIO(data))):  # no str for a line
+                lines.skip_bytes(data)
+                numbers, count = range(number, number + len(values)), len(values)
+            else:
+                texts = lines.decoded(data)
+                (numbers, values), count = _parse_each(lines, number, texts), len(texts)
             if values:
                 yield numbers, values, bytes_in
-
-    def parse_all(self, texts: list[Any]) -> list[Any]:
-        """Return the values of all lines, in a fast way. Raises any exception if one of them
-        is empty or invalid, or if the kind has no such way."""
-        raise NotImplementedError
-
-    def parse(self, lines: Lines, number: int, text: str) -> Any:
-        """Return the value of a line, or what :func:`bad_record` returns."""
-        raise NotImplementedError
-
-
-class JsonLine(ValueLine):
-    """A JSON value in each line that is not empty."""
-
-    def parse_all(self, texts: list[Any]) -> list[Any]:
-        decode = msgspec.json.Decoder().decode
-        return [decode(text) for text in texts]
-
-    def parse(self, lines: Lines, number: int, text: str) -> Any:
-        return _parse_leniently(lines, number, text)
+            number += count
 
 
 class JsonItem(JsonLine):
@@ -83,6 +68,29 @@ class ArrayItems(JsonItem):
         from map_reduce.readers.json_array import item_lines  # late: few jobs need it
 
         return TextFormat("utf-8", "surrogatepass", rows=Rows("items")), item_lines(lines, pieces)
+
+
+def _parse_all(lines: Iterable[bytes]) -> list[Any]:
+    """Return the values of lines of UTF-8; none if a line is empty, unusual or invalid."""
+    try:
+        return [*map(_decode, lines)]
+    except _DECODING_ERRORS:
+        return []
+
+
+def _parse_each(lines: Lines, first: int, texts: list[Any]) -> tuple[Sequence[int], list[Any]]:
+    """Return the numbers and values of the lines that are not empty."""
+    numbers, values = [], []
+    for number, text in enumerate(texts, first):
+        try:
+            value = text if type(text) is Undecodable else _decode(text)
+        except _DECODING_ERRORS:
+            if not text.strip(_BLANK_CHARACTERS):
+                continue
+            value = _parse_leniently(lines, number, text)
+        numbers.append(number)
+        values.append(value)
+    return numbers, values
 
 
 def _parse_leniently(lines: Lines, number: int, text: str) -> Any:
