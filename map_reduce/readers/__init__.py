@@ -12,8 +12,8 @@ One value describes how a file is read: :class:`~map_reduce.messages.TextFormat`
 - ``split_reader`` reads a split of a file as texts.
 - ``lines`` decodes a text into lines.
 - ``kinds`` chooses the :class:`~map_reduce.readers.record_kind.RecordKind` that makes records: a
-  line, a whole file, a JSON value (``json_rows``), a CSV row (``csv_rows``), several lines
-  (``multiline``), or a row of Parquet or Arrow (``tables``).
+  line, a whole file, a JSON value (``json_rows``), a CSV row (``csv_rows``, ``csv_batches``),
+  several lines (``multiline``), or a row of Parquet or Arrow (``tables``).
 
 All other code uses these modules, and knows nothing about encodings itself.
 """

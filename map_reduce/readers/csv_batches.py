@@ -74,7 +74,11 @@ def create_parser(
         headers: rows that are not records.
     """
     rows, encoding = lines.format.rows, lines.ends.encoding
-    if compiled is None or lines.format.line_end != "\n" or not encoding.startswith(_ASCII_EXTENSIONS):
+    if (
+        compiled is None
+        or lines.format.line_end != "\n"
+        or not encoding.startswith(_ASCII_EXTENSIONS)
+    ):
         return None
     stops = tuple(map(tuple, headers))
     try:

@@ -164,7 +164,9 @@ class CsvReader:
         pending: list[Any] = []  # lines whose first row may be incomplete
         first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
-        parser = create_parser(self._lines, self._columns, filter(None, (self._names, self._header)))
+        parser = create_parser(
+            self._lines, self._columns, filter(None, (self._names, self._header))
+        )
         batches = read_csv_batches(self._lines, pieces, first_line, parser, lambda: bool(pending))
         for numbers, lines, bytes_in, is_parsed in batches:
             if is_parsed:
