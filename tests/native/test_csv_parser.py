@@ -1,4 +1,4 @@
-"""The compiled parser of CSV gives the rows of the csv module, or leaves them to the Python code."""
+"""The compiled CSV parser gives the rows of the csv module, or leaves them to the Python code."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ def hostile_text(draw, separator, width, encoding):
         if draw.random() < share:
             header = [*NAMES[:width]]
             swallowed = f'"a{separator}b\nc{separator}d{separator}e\nf{separator}g"'
-            cells = draw.choice(
-                [header, ["X", *header[1:]], cells[1:], [*cells, ""], [*cells, "a"], [""] * width]
-                + [['""'] * width, [], ['"a\nb"', *cells[1:]], [swallowed, *cells[1:]]]
-            )
+            no_records = [header, ["X", *header[1:]], [], [""] * width, ['""'] * width]
+            other_widths = [cells[1:], [*cells, ""], [*cells, "a"]]
+            several_lines = [['"a\nb"', *cells[1:]], [swallowed, *cells[1:]]]
+            cells = draw.choice(no_records + other_widths + several_lines)
         line = separator.join(cells).encode(encoding, "replace")
         if draw.random() < share:
             at = draw.choice([0, len(line), draw.randint(0, len(line))])

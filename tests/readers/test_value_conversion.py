@@ -1,4 +1,4 @@
-"""The fast conversions of JSON lines and of Arrow's columns give the values of the standard ones."""
+"""The fast conversions of JSON lines and Arrow's columns give the values of the standard ones."""
 
 from __future__ import annotations
 
