@@ -7,6 +7,7 @@ it, and does the same work in Python (map_reduce/util/native.py).
 from setuptools import Extension, setup
 
 PARTS = (
+    *("cells", "column_groups", "scan_arrow", "scan_json", "scan_text"),
     *("allocator", "collect", "dicts", "lines", "lists", "lookup", "maps", "pairs", "pickles"),
     *("csv_parser", "rows", "text_cache"),
     *("support", "table", "table_type"),

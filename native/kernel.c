@@ -9,6 +9,7 @@
  */
 
 #include "allocator.h"
+#include "cells.h"
 #include "collect.h"
 #include "csv_parser.h"
 #include "lines.h"
@@ -29,6 +30,7 @@ init_module(PyObject *module)
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
+    failed = failed || add_columns(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;
 }

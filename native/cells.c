@@ -1,0 +1,287 @@
+/* See cells.h. */
+
+#include "cells.h"
+
+#include <math.h>
+
+#include "column_groups.h"
+#include "scan_arrow.h"
+#include "scan_json.h"
+#include "scan_text.h"
+
+#define NUMBER_BYTES_MAX 63
+#define DIGITS_MAX 19      /* as many as always fit in 64 bits without a sign */
+#define EXACT_POWER_MAX 22 /* the largest power of 10 that is a float */
+#define POWER_OF_5_MAX 27  /* the largest power of 5 in 63 bits */
+
+int
+grow_array(void *array, size_t *room, size_t count, size_t item_bytes)
+{
+    void *items;
+    memcpy(&items, array, sizeof items);
+    size_t wanted = Py_MAX(Py_MAX(count, 2 * *room), 64);
+    if ((items = PyMem_RawRealloc(items, wanted * item_bytes)) == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    memcpy(array, &items, sizeof items);
+    *room = wanted;
+    return 0;
+}
+
+/* The float nearest to digits / 10 ** places. The quotient has at least 64 bits, and its last shows a remainder, so
+ * converting it is the only rounding. */
+static double
+divide_exactly(uint64_t digits, int places)
+{
+    uint64_t divisor = 1;
+    for (int place = 0; place < places; place++) {
+        divisor *= 5;
+    }
+    int shift = 64 + __builtin_clzll(digits);
+    unsigned __int128 scaled = (unsigned __int128)digits << shift, quotient = scaled / divisor;
+    return ldexp((double)(quotient | (quotient * divisor != scaled)), -shift - places);
+}
+
+static RowEnd
+parse_with_python(const char *at, const char *end, Cell *number)
+{
+    char text[NUMBER_BYTES_MAX + 1] = {0};
+    memcpy(text, at, (size_t)(end - at));
+    double value = PyOS_string_to_double(text, NULL, NULL);
+    *number = float_cell(value);
+    return PyErr_Occurred() ? ROW_FAILED : isfinite(value) ? ROW_ADDED : ROW_NOT_PLAIN;
+}
+
+/* Append the next digits to a number, and return how many there were. */
+static inline int
+read_digits(const char **at, const char *end, uint64_t *number)
+{
+    const char *from = *at, *next = from;
+    for (; next < end && (unsigned char)(*next - '0') < 10; next++) {
+        *number = 10 * *number + (uint64_t)(*next - '0');
+    }
+    *at = next;
+    return (int)(next - from);
+}
+
+static inline int
+read_sign(const char **at, const char *end)
+{
+    int is_negative = *at < end && **at == '-';
+    *at += is_negative || (*at < end && **at == '+');
+    return is_negative;
+}
+
+RowEnd
+parse_number(const char *start, const char *end, Cell *number)
+{
+    static const double powers[] = {1e0,  1e1,  1e2,  1e3,  1e4,  1e5,  1e6,  1e7,  1e8,  1e9,  1e10, 1e11,
+                                    1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18, 1e19, 1e20, 1e21, 1e22};
+    if (end - start > NUMBER_BYTES_MAX) {
+        return ROW_NOT_PLAIN;
+    }
+    const char *at = start;
+    uint64_t digits = 0, exponent = 0;
+    int is_negative = read_sign(&at, end), count = read_digits(&at, end, &digits), places = 0;
+    if (at == end) {
+        *number = (Cell){.kind = CELL_INT, .bits = is_negative ? 0 - digits : digits};
+        return count && count <= DIGITS_MAX && digits <= INT64_MAX ? ROW_ADDED : ROW_NOT_PLAIN;
+    }
+    if (*at == '.') {
+        at++;
+        count += places = read_digits(&at, end, &digits);
+    }
+    if (at < end && (*at | 0x20) == 'e') {
+        at++;
+        int is_small = read_sign(&at, end), length = read_digits(&at, end, &exponent);
+        if (length == 0 || length > 4) {
+            return ROW_NOT_PLAIN;
+        }
+        places += is_small ? (int)exponent : -(int)exponent;
+    }
+    if (count == 0 || at < end) {
+        return ROW_NOT_PLAIN;
+    }
+    double value;
+    if (count <= DIGITS_MAX && digits <= (uint64_t)1 << 53 && abs(places) <= EXACT_POWER_MAX) {
+        value = places < 0 ? (double)digits * powers[-places] : (double)digits / powers[places];
+    }
+    else if (count <= DIGITS_MAX && digits && 0 <= places && places <= POWER_OF_5_MAX) {
+        value = divide_exactly(digits, places);
+    }
+    else {
+        return parse_with_python(start, end, number);
+    }
+    *number = float_cell(is_negative ? -value : value);
+    return ROW_ADDED;
+}
+
+/* Append a cell to the words. */
+static inline RowEnd
+encode(Cells *cells, const Cell *cell)
+{
+    size_t most = cells->word_count + 2 + (cell->kind == CELL_TEXT ? (size_t)cell->length / 8 : 0);
+    if (most > UINT32_MAX) {
+        return ROW_NOT_PLAIN;
+    }
+    if (reserve(&cells->words, &cells->word_room, most, sizeof(uint64_t)) < 0) {
+        return ROW_FAILED;
+    }
+    uint64_t *words = cells->words + cells->word_count;
+    if (cell->kind != CELL_TEXT) {
+        words[0] = (uint64_t)cell->kind;
+        words[1] = cell->bits;
+        cells->word_count += 2;
+        return ROW_ADDED;
+    }
+    char *out = (char *)(words + 1);
+    Py_ssize_t length = cell->length;
+    if (cell->unescape == NULL) {
+        words[1 + length / 8] = 0;
+        memcpy(out, cell->text, (size_t)length);
+    }
+    else if ((length = cell->unescape(cell->text, length, out)) < 0) {
+        return ROW_NOT_PLAIN;
+    }
+    else {
+        memset(out + length, 0, (size_t)(8 - length % 8));
+    }
+    words[0] = CELL_TEXT | (uint64_t)length << 8;
+    cells->word_count += encoded_words(words[0]);
+    return ROW_ADDED;
+}
+
+static inline RowEnd
+append(Cells *cells, Row row)
+{
+    if (reserve(&cells->rows, &cells->row_room, cells->row_count + 1, sizeof(Row)) < 0) {
+        return ROW_FAILED;
+    }
+    cells->rows[cells->row_count++] = row;
+    return ROW_ADDED;
+}
+
+RowEnd
+add_row(Cells *cells, const Cell *wanted)
+{
+    RowEnd end = ROW_ADDED;
+    Cell value = {.kind = CELL_INT, .bits = 1};
+    if (cells->fields > cells->keys) {
+        const Cell *cell = &wanted[cells->keys];
+        value.kind = cell->kind;
+        value.bits = cell->bits;
+        if (cell->kind == CELL_TEXT && cells->is_number) {
+            end = parse_number(cell->text, cell->text + cell->length, &value);
+        }
+        else if (cell->kind == CELL_TEXT) {
+            value.bits = cells->word_count;
+            end = encode(cells, cell);
+        }
+        else if (cell->kind == CELL_NULL && cells->is_number) {
+            end = ROW_NOT_PLAIN;
+        }
+    }
+    size_t key_at = cells->word_count;
+    for (int key = 0; key < cells->keys && end == ROW_ADDED; key++) {
+        int is_nan = wanted[key].kind == CELL_FLOAT && isnan(float_of(wanted[key].bits));
+        end = is_nan ? ROW_NOT_PLAIN : encode(cells, &wanted[key]);
+    }
+    Row row = {value.bits, (uint32_t)key_at, (uint32_t)(cells->word_count - key_at), (uint8_t)value.kind};
+    return end == ROW_ADDED ? append(cells, row) : end;
+}
+
+RowEnd
+add_empty_row(Cells *cells)
+{
+    return append(cells, (Row){0});
+}
+
+Cells *
+new_cells(PyObject *module, PyObject *fields, int keys, int is_number)
+{
+    Py_ssize_t count = PyTuple_GET_SIZE(fields);
+    if (count > FIELDS_MAX || keys < 1 || keys > count || keys + 1 < count) {
+        PyErr_SetString(PyExc_ValueError, "the fields are some keys and at most one value");
+        return NULL;
+    }
+    PyTypeObject *type = (PyTypeObject *)PyObject_GetAttrString(module, "Cells");
+    Cells *cells = type == NULL ? NULL : (Cells *)type->tp_alloc(type, 0);
+    Py_XDECREF(type);
+    if (cells != NULL) {
+        cells->fields = (int)count;
+        cells->keys = keys;
+        cells->is_number = is_number;
+    }
+    return cells;
+}
+
+int
+is_cells(PyObject *module, PyObject *object)
+{
+    PyObject *type = PyObject_GetAttrString(module, "Cells");
+    int is_right = type != NULL && Py_IS_TYPE(object, (PyTypeObject *)type);
+    if (type != NULL && !is_right) {
+        PyErr_SetString(PyExc_TypeError, "expected the Cells of a scanner");
+    }
+    Py_XDECREF(type);
+    return is_right;
+}
+
+const char *
+scan_end(const Py_buffer *data, Py_ssize_t start)
+{
+    if (start < 0 || start > data->len) {
+        PyErr_SetString(PyExc_ValueError, "the start is outside of the text");
+        return NULL;
+    }
+    return (const char *)data->buf + (data->len > SCANNED_BYTES_MAX ? start : data->len);
+}
+
+PyObject *
+scan_result(Cells *cells, RowEnd end, Py_ssize_t position)
+{
+    PyObject *result = end == ROW_FAILED ? NULL : Py_BuildValue("On", cells, position);
+    Py_XDECREF(cells);
+    return result;
+}
+
+static void
+cells_dealloc(Cells *cells)
+{
+    PyTypeObject *type = Py_TYPE(cells);
+    PyMem_RawFree(cells->rows);
+    PyMem_RawFree(cells->words);
+    type->tp_free(cells);
+    Py_DECREF(type);
+}
+
+static Py_ssize_t
+cells_length(Cells *cells)
+{
+    return (Py_ssize_t)cells->row_count;
+}
+
+static PyType_Slot slots[] = {{Py_tp_dealloc, cells_dealloc}, {Py_sq_length, cells_length}, {0, NULL}};
+
+static PyType_Spec spec = {
+    .name = "map_reduce._kernel.Cells",
+    .basicsize = sizeof(Cells),
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
+    .slots = slots,
+};
+
+static PyMethodDef scanners[] = {
+    {"scan_lines", scan_lines, METH_VARARGS, NULL},
+    {"scan_csv", scan_csv, METH_VARARGS, NULL},
+    {"scan_json", scan_json, METH_VARARGS, NULL},
+    {"scan_arrow", scan_arrow, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+int
+add_columns(PyObject *module)
+{
+    int failed = add_type(module, &spec) < 0 || add_column_groups_type(module) < 0;
+    return failed ? -1 : PyModule_AddFunctions(module, scanners);
+}

@@ -1,0 +1,624 @@
+/* ColumnGroups: the rows of Cells (cells.h), grouped by their keys. reducers/columns.py describes its methods.
+ *
+ * add() numbers each key and each text, and appends the value to a log, unboxed. The other methods return a list
+ * with an item for each key, such as its sum or its largest values. For them, a counting sort orders the log by key,
+ * so that the values of a key are neighbours and keep their order.
+ *
+ * These methods know no rule of a reducer for unusual values. If a key has some, they return all its values.
+ */
+
+#include "column_groups.h"
+
+#include <math.h>
+
+#include "numbering.h"
+
+#define HASHED_AT_A_TIME 32
+#define PARTIALS_MAX 40  /* floats that together are a sum */
+#define BEST_MAX 128     /* for more, all values are returned */
+#define EXACT_INT_MAX ((int64_t)1 << 53)
+
+typedef struct __attribute__((packed, aligned(4))) {
+    uint64_t bits; /* for a text, its number */
+    uint32_t key : 24, kind : 8;
+} Value;
+
+#define ROWS_MAX ((size_t)1 << 24) /* so that the number of a key fits in a Value */
+
+typedef struct {
+    PyObject_HEAD
+    uint64_t seeds[2];
+    PyObject *decode;    /* makes the value of a coded cell from its kind and its int */
+    int tuple_length;    /* of keys; 0: a key is a single cell */
+    int counts;          /* each value is 1 */
+    int is_busy;         /* a method that can run Python code is using the arrays */
+    Numbering keys, texts;
+    Value *log;
+    size_t rows, room;
+    Value *sorted;       /* NULL until it is needed */
+    uint32_t *ends;      /* where the values of each key end there */
+    PyObject **strings;  /* of the texts, each NULL until it is needed */
+    size_t string_count;
+} ColumnGroups;
+
+/* The values of one key, and what a method was asked for. */
+typedef struct {
+    ColumnGroups *groups;
+    const Value *values;
+    size_t count;
+    Py_ssize_t most;
+    int from_end;
+} Group;
+
+static void
+forget_results(ColumnGroups *groups)
+{
+    for (size_t at = 0; at < groups->string_count; at++) {
+        Py_XDECREF(groups->strings[at]);
+    }
+    PyMem_RawFree(groups->strings);
+    PyMem_RawFree(groups->sorted);
+    PyMem_RawFree(groups->ends);
+    groups->strings = NULL;
+    groups->sorted = NULL;
+    groups->ends = NULL;
+    groups->string_count = 0;
+}
+
+static int
+is_idle(const ColumnGroups *groups)
+{
+    if (groups->is_busy) {
+        PyErr_SetString(PyExc_RuntimeError, "the groups are in use");
+    }
+    return !groups->is_busy;
+}
+
+/* -1: an exception. */
+static inline int
+log_row(ColumnGroups *groups, const Cells *cells, const Row *row, uint32_t hash)
+{
+    Value value = {.bits = groups->counts ? 1 : row->bits, .kind = groups->counts ? CELL_INT : row->kind};
+    if (value.kind == CELL_TEXT) {
+        const uint64_t *text = cells->words + row->bits;
+        size_t count = encoded_words(*text);
+        int64_t number = number_of(&groups->texts, text, count, hash_words(groups->seeds, text, count));
+        if (number < 0) {
+            return -1;
+        }
+        value.bits = (uint64_t)number;
+    }
+    int64_t key = number_of(&groups->keys, cells->words + row->key_at, row->key_words, hash);
+    if (key < 0) {
+        return -1;
+    }
+    value.key = (uint32_t)key;
+    groups->log[groups->rows++] = value;
+    return 0;
+}
+
+static PyObject *
+groups_add(ColumnGroups *groups, PyObject *args)
+{
+    Cells *cells;
+    Py_ssize_t start, end;
+    if (!PyArg_ParseTuple(args, "Onn", &cells, &start, &end) || !is_idle(groups) ||
+        !is_cells(PyType_GetModule(Py_TYPE(groups)), (PyObject *)cells)) {
+        return NULL;
+    }
+    if (start < 0 || end < start || (size_t)end > cells->row_count || cells->keys != Py_MAX(1, groups->tuple_length) ||
+        groups->rows + (size_t)(end - start) > ROWS_MAX) {
+        PyErr_SetString(PyExc_ValueError, "the rows do not fit these groups");
+        return NULL;
+    }
+    forget_results(groups);
+    if (reserve(&groups->log, &groups->room, groups->rows + (size_t)(end - start), sizeof(Value)) < 0) {
+        return NULL;
+    }
+    for (; start < end; start += HASHED_AT_A_TIME) {
+        const Row *rows = cells->rows + start;
+        Py_ssize_t count = Py_MIN(HASHED_AT_A_TIME, end - start);
+        uint32_t hashes[HASHED_AT_A_TIME];
+        for (Py_ssize_t at = 0; at < count; at++) {
+            const Row *row = &rows[at];
+            hashes[at] = row->key_words ? hash_words(groups->seeds, cells->words + row->key_at, row->key_words) : 0;
+            prefetch_slot(&groups->keys, hashes[at]);
+        }
+        for (Py_ssize_t at = 0; at < count; at++) {
+            if (rows[at].key_words && log_row(groups, cells, &rows[at], hashes[at]) < 0) {
+                return NULL;
+            }
+        }
+    }
+    Py_RETURN_NONE;
+}
+
+/* ---- Python objects ---- */
+
+static PyObject *
+new_int(__int128 number)
+{
+    if (number == (int64_t)number) {
+        return PyLong_FromLongLong((int64_t)number);
+    }
+    unsigned __int128 size = number < 0 ? -(unsigned __int128)number : (unsigned __int128)number;
+    char digits[40];
+    snprintf(digits, sizeof digits, "%s%llx%016llx", number < 0 ? "-" : "", (unsigned long long)(size >> 64),
+             (unsigned long long)size);
+    return PyLong_FromString(digits, NULL, 16);
+}
+
+static PyObject *
+new_coded(const ColumnGroups *groups, int kind, __int128 code)
+{
+    PyObject *number = new_int(code);
+    PyObject *value = number == NULL ? NULL : PyObject_CallFunction(groups->decode, "iO", kind, number);
+    Py_XDECREF(number);
+    return value;
+}
+
+/* The object for a cell that is not a text. */
+static PyObject *
+new_scalar(const ColumnGroups *groups, int kind, uint64_t bits)
+{
+    switch (kind) {
+    case CELL_INT:
+        return PyLong_FromLongLong((int64_t)bits);
+    case CELL_FLOAT:
+        return PyFloat_FromDouble(float_of(bits));
+    case CELL_NULL:
+        Py_RETURN_NONE;
+    case CELL_BOOL:
+        return PyBool_FromLong((long)bits);
+    default:
+        return new_coded(groups, kind, (int64_t)bits);
+    }
+}
+
+static PyObject *
+new_encoded(const ColumnGroups *groups, const uint64_t *words)
+{
+    int kind = (int)(*words & 0xff);
+    return kind == CELL_TEXT ? PyUnicode_DecodeUTF8((const char *)(words + 1), (Py_ssize_t)(*words >> 8), NULL)
+                             : new_scalar(groups, kind, words[1]);
+}
+
+static PyObject *
+new_key(const ColumnGroups *groups, size_t number)
+{
+    const uint64_t *words = numbered_words(&groups->keys, number);
+    if (groups->tuple_length == 0) {
+        return new_encoded(groups, words);
+    }
+    PyObject *key = PyTuple_New(groups->tuple_length);
+    for (int at = 0; key != NULL && at < groups->tuple_length; at++) {
+        PyObject *cell = new_encoded(groups, words);
+        words += encoded_words(*words);
+        PyTuple_SET_ITEM(key, at, cell);
+        if (cell == NULL) {
+            Py_CLEAR(key);
+        }
+    }
+    return key;
+}
+
+static PyObject *
+new_value(ColumnGroups *groups, Value value)
+{
+    if (value.kind != CELL_TEXT) {
+        return new_scalar(groups, value.kind, value.bits);
+    }
+    if (groups->strings == NULL) {
+        if ((groups->strings = PyMem_RawCalloc(groups->texts.count, sizeof(PyObject *))) == NULL) {
+            return PyErr_NoMemory();
+        }
+        groups->string_count = groups->texts.count;
+    }
+    PyObject **string = &groups->strings[value.bits];
+    if (*string == NULL) {
+        *string = new_encoded(groups, numbered_words(&groups->texts, value.bits));
+    }
+    return Py_XNewRef(*string);
+}
+
+/* Put an item into a new list, and return the list. If the item is NULL, release the list and return NULL. */
+static inline PyObject *
+with_item(PyObject *list, size_t at, PyObject *item)
+{
+    PyList_SET_ITEM(list, (Py_ssize_t)at, item);
+    if (item == NULL) {
+        Py_CLEAR(list);
+    }
+    return list;
+}
+
+static PyObject *
+new_values(ColumnGroups *groups, const Value *values, size_t count)
+{
+    PyObject *list = PyList_New((Py_ssize_t)count);
+    for (size_t at = 0; list != NULL && at < count; at++) {
+        list = with_item(list, at, new_value(groups, values[at]));
+    }
+    return list;
+}
+
+/* ---- What is made of the values of one key ---- */
+
+static PyObject *
+all_of(const Group *group)
+{
+    return new_values(group->groups, group->values, group->count);
+}
+
+static PyObject *
+count_of(const Group *group)
+{
+    return PyLong_FromSize_t(group->count);
+}
+
+static PyObject *
+end_of(const Group *group)
+{
+    return new_value(group->groups, group->values[group->from_end ? group->count - 1 : 0]);
+}
+
+/* Add a float to others that are an exact sum together, and return their new number. Each addition is split into
+ * its rounded result and its error (Knuth's two-sum), and the errors are kept. */
+static inline int
+add_exactly(double *partials, int count, double sum)
+{
+    int kept = 0;
+    for (int at = 0; at < count; at++) {
+        double addend = partials[at], rounded = sum + addend, added = rounded - sum;
+        double error = (sum - (rounded - added)) + (addend - added);
+        partials[kept] = error;
+        kept += error != 0;
+        sum = rounded;
+    }
+    partials[kept] = sum;
+    return kept + 1;
+}
+
+static PyObject *
+new_floats(const double *floats, int count)
+{
+    PyObject *list = PyList_New(count);
+    for (int at = 0; list != NULL && at < count; at++) {
+        list = with_item(list, (size_t)at, PyFloat_FromDouble(floats[at]));
+    }
+    PyObject *tuple = list == NULL ? NULL : PyList_AsTuple(list);
+    Py_XDECREF(list);
+    return tuple;
+}
+
+static PyObject *
+total_of(const Group *group)
+{
+    double partials[PARTIALS_MAX];
+    int floats = 0, int_kind = group->values->kind >= CELL_ADDABLE ? group->values->kind : CELL_INT;
+    __int128 ints = 0;
+    for (const Value *value = group->values; value < group->values + group->count; value++) {
+        if (value->kind == int_kind) {
+            ints += (int64_t)value->bits;
+        }
+        else if (value->kind == CELL_FLOAT && int_kind == CELL_INT && floats < PARTIALS_MAX) {
+            floats = add_exactly(partials, floats, float_of(value->bits));
+        }
+        else {
+            return all_of(group);
+        }
+    }
+    for (int at = 0; at < floats; at++) {
+        if (!isfinite(partials[at])) {
+            return all_of(group);
+        }
+    }
+    if (int_kind == CELL_INT && !floats) {
+        return new_int(ints);
+    }
+    PyObject *sum = floats ? new_int(ints) : new_coded(group->groups, int_kind, ints);
+    PyObject *rest = sum == NULL ? NULL : new_floats(partials, floats), *total = NULL;
+    if (rest != NULL) {
+        Py_ssize_t count = (Py_ssize_t)group->count;
+        total = floats ? Py_BuildValue("nOO()", count, sum, rest) : Py_BuildValue("niO(O)", count, 0, Py_None, sum);
+    }
+    Py_XDECREF(sum);
+    Py_XDECREF(rest);
+    return total;
+}
+
+static inline int
+is_exact_float(Value value)
+{
+    int64_t number = (int64_t)value.bits;
+    return value.kind == CELL_FLOAT ? !isnan(float_of(value.bits))
+                                    : value.kind == CELL_INT && -EXACT_INT_MAX <= number && number <= EXACT_INT_MAX;
+}
+
+/* Whether is_less() can compare any two of the values. */
+static int
+are_ordered(const Group *group)
+{
+    int kind = group->values->kind, are_alike = kind != CELL_NULL && kind != CELL_FLOAT, are_floats = 1;
+    for (size_t at = 0; at < group->count; at++) {
+        are_alike &= group->values[at].kind == kind;
+        are_floats &= is_exact_float(group->values[at]);
+    }
+    return are_alike || are_floats;
+}
+
+static inline double
+as_float(Value value)
+{
+    return value.kind == CELL_FLOAT ? float_of(value.bits) : (double)(int64_t)value.bits;
+}
+
+static inline int
+is_less(const ColumnGroups *groups, Value one, Value other)
+{
+    if (one.kind == CELL_FLOAT || other.kind == CELL_FLOAT) {
+        return as_float(one) < as_float(other);
+    }
+    if (one.kind != CELL_TEXT) {
+        return (int64_t)one.bits < (int64_t)other.bits;
+    }
+    /* UTF-8 has the order of the characters. */
+    const uint64_t *left = numbered_words(&groups->texts, one.bits);
+    const uint64_t *right = numbered_words(&groups->texts, other.bits);
+    int order = memcmp(left + 1, right + 1, Py_MIN(*left, *right) >> 8);
+    return order ? order < 0 : *left < *right;
+}
+
+static inline int
+is_better(const Group *group, Value one, Value other)
+{
+    return group->from_end ? is_less(group->groups, other, one) : is_less(group->groups, one, other);
+}
+
+static PyObject *
+best_of(const Group *group)
+{
+    if (group->most < 1 || group->most > BEST_MAX || !are_ordered(group)) {
+        return all_of(group);
+    }
+    Value best[BEST_MAX + 1];
+    size_t count = 0;
+    for (const Value *value = group->values; value < group->values + group->count; value++) {
+        size_t at = count;
+        for (; at && is_better(group, *value, best[at - 1]); at--) {
+            best[at] = best[at - 1];
+        }
+        best[at] = *value;
+        count += count < (size_t)group->most;
+    }
+    return new_values(group->groups, best, count);
+}
+
+static PyObject *
+distinct_of(const Group *group)
+{
+    size_t slot_count = 4, count = 0;
+    while (slot_count < 2 * group->count) {
+        slot_count *= 2;
+    }
+    uint32_t *slots = PyMem_RawCalloc(slot_count, sizeof(uint32_t)); /* 1 + the position in ``found`` */
+    Value *found = PyMem_RawMalloc(group->count * sizeof(Value));
+    for (size_t index = 0; slots != NULL && found != NULL && index < group->count; index++) {
+        Value value = group->values[index];
+        size_t at = hash_words(group->groups->seeds, (uint64_t[]){value.kind, value.bits}, 2) & (slot_count - 1);
+        while (slots[at] && (found[slots[at] - 1].bits != value.bits || found[slots[at] - 1].kind != value.kind)) {
+            at = (at + 1) & (slot_count - 1);
+        }
+        if (!slots[at]) {
+            found[count++] = value;
+            slots[at] = (uint32_t)count;
+        }
+    }
+    PyObject *list = slots == NULL || found == NULL ? PyErr_NoMemory() : new_values(group->groups, found, count);
+    PyMem_RawFree(slots);
+    PyMem_RawFree(found);
+    return list;
+}
+
+/* ---- The methods ---- */
+
+/* -1: an exception. */
+static int
+sort_log(ColumnGroups *groups)
+{
+    uint32_t *ends = groups->ends = PyMem_RawCalloc(groups->keys.count + 1, sizeof(uint32_t));
+    groups->sorted = PyMem_RawMalloc((groups->rows + 1) * sizeof(Value));
+    if (ends == NULL || groups->sorted == NULL) {
+        forget_results(groups);
+        PyErr_NoMemory();
+        return -1;
+    }
+    for (size_t row = 0; row < groups->rows; row++) {
+        ends[groups->log[row].key + 1]++;
+    }
+    for (size_t key = 1; key < groups->keys.count; key++) {
+        ends[key] += ends[key - 1];
+    }
+    for (size_t row = 0; row < groups->rows; row++) {
+        groups->sorted[ends[groups->log[row].key]++] = groups->log[row];
+    }
+    return 0;
+}
+
+static PyObject *
+for_each_key(Group group, PyObject *(*make)(const Group *))
+{
+    ColumnGroups *groups = group.groups;
+    if (!is_idle(groups) || (groups->sorted == NULL && sort_log(groups) < 0)) {
+        return NULL;
+    }
+    groups->is_busy = 1;
+    PyObject *list = PyList_New((Py_ssize_t)groups->keys.count);
+    for (size_t key = 0, start = 0; list != NULL && key < groups->keys.count; start = groups->ends[key++]) {
+        group.values = groups->sorted + start;
+        group.count = groups->ends[key] - start;
+        list = with_item(list, key, make(&group));
+    }
+    groups->is_busy = 0;
+    return list;
+}
+
+#define FOR_EACH_KEY(name, make) \
+    static PyObject *groups_##name(ColumnGroups *groups, PyObject *Py_UNUSED(none)) \
+    { \
+        return for_each_key((Group){.groups = groups}, make); \
+    }
+
+FOR_EACH_KEY(counts, count_of)
+FOR_EACH_KEY(totals, total_of)
+FOR_EACH_KEY(distinct, distinct_of)
+FOR_EACH_KEY(values, all_of)
+
+static PyObject *
+groups_best(ColumnGroups *groups, PyObject *args)
+{
+    Group group = {.groups = groups};
+    return PyArg_ParseTuple(args, "np", &group.most, &group.from_end) ? for_each_key(group, best_of) : NULL;
+}
+
+static PyObject *
+groups_ends(ColumnGroups *groups, PyObject *args)
+{
+    Group group = {.groups = groups};
+    return PyArg_ParseTuple(args, "p", &group.from_end) ? for_each_key(group, end_of) : NULL;
+}
+
+static PyObject *
+groups_keys(ColumnGroups *groups, PyObject *Py_UNUSED(none))
+{
+    if (!is_idle(groups)) {
+        return NULL;
+    }
+    groups->is_busy = 1;
+    PyObject *list = PyList_New((Py_ssize_t)groups->keys.count);
+    for (size_t key = 0; list != NULL && key < groups->keys.count; key++) {
+        list = with_item(list, key, new_key(groups, key));
+    }
+    groups->is_busy = 0;
+    return list;
+}
+
+static PyObject *
+groups_rows(ColumnGroups *groups, PyObject *args)
+{
+    PyObject *keys;
+    Py_ssize_t start, most;
+    if (!PyArg_ParseTuple(args, "O!nn", &PyList_Type, &keys, &start, &most) || !is_idle(groups)) {
+        return NULL;
+    }
+    if (start < 0 || most < 0 || (size_t)start > groups->rows) {
+        PyErr_SetString(PyExc_ValueError, "there are no such rows");
+        return NULL;
+    }
+    size_t count = Py_MIN((size_t)most, groups->rows - (size_t)start);
+    groups->is_busy = 1;
+    PyObject *own_keys = PyList_New((Py_ssize_t)count);
+    for (size_t at = 0; own_keys != NULL && at < count; at++) {
+        own_keys = with_item(own_keys, at, Py_XNewRef(PyList_GetItem(keys, groups->log[(size_t)start + at].key)));
+    }
+    PyObject *values = own_keys == NULL ? NULL : new_values(groups, count ? groups->log + start : NULL, count);
+    groups->is_busy = 0;
+    PyObject *result = values == NULL ? NULL : PyTuple_Pack(2, own_keys, values);
+    Py_XDECREF(own_keys);
+    Py_XDECREF(values);
+    return result;
+}
+
+static PyObject *
+groups_held_bytes(ColumnGroups *groups, PyObject *Py_UNUSED(none))
+{
+    size_t log_bytes = 2 * groups->rows * sizeof(Value); /* with its sorted copy */
+    return PyLong_FromSize_t(log_bytes + numbering_bytes(&groups->keys) + numbering_bytes(&groups->texts));
+}
+
+static void
+clear_groups(ColumnGroups *groups)
+{
+    forget_results(groups);
+    clear_numbering(&groups->keys);
+    clear_numbering(&groups->texts);
+    groups->rows = 0;
+}
+
+static PyObject *
+groups_clear(ColumnGroups *groups, PyObject *Py_UNUSED(none))
+{
+    if (!is_idle(groups)) {
+        return NULL;
+    }
+    clear_groups(groups);
+    Py_RETURN_NONE;
+}
+
+static Py_ssize_t
+groups_length(ColumnGroups *groups)
+{
+    return (Py_ssize_t)groups->rows;
+}
+
+static PyObject *
+groups_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
+{
+    const char *seeds;
+    Py_ssize_t seed_bytes;
+    int tuple_length, counts;
+    PyObject *decode;
+    if (!PyArg_ParseTuple(args, "y#ipO", &seeds, &seed_bytes, &tuple_length, &counts, &decode)) {
+        return NULL;
+    }
+    if (seed_bytes != 2 * sizeof(uint64_t) || tuple_length < 0) {
+        PyErr_SetString(PyExc_ValueError, "the seeds have 16 bytes, and the length of keys is not negative");
+        return NULL;
+    }
+    ColumnGroups *groups = (ColumnGroups *)type->tp_alloc(type, 0);
+    if (groups != NULL) {
+        memcpy(groups->seeds, seeds, sizeof groups->seeds);
+        groups->tuple_length = tuple_length;
+        groups->counts = counts;
+        groups->decode = Py_NewRef(decode);
+    }
+    return (PyObject *)groups;
+}
+
+static void
+groups_dealloc(ColumnGroups *groups)
+{
+    PyTypeObject *type = Py_TYPE(groups);
+    clear_groups(groups);
+    PyMem_RawFree(groups->log);
+    Py_XDECREF(groups->decode);
+    type->tp_free(groups);
+    Py_DECREF(type);
+}
+
+#define METHOD(name, flags) {#name, (PyCFunction)groups_##name, flags, NULL}
+
+static PyMethodDef methods[] = {
+    METHOD(add, METH_VARARGS),   METHOD(best, METH_VARARGS),    METHOD(clear, METH_NOARGS),
+    METHOD(counts, METH_NOARGS), METHOD(distinct, METH_NOARGS), METHOD(ends, METH_VARARGS),
+    METHOD(keys, METH_NOARGS),   METHOD(rows, METH_VARARGS),    METHOD(held_bytes, METH_NOARGS),
+    METHOD(totals, METH_NOARGS), METHOD(values, METH_NOARGS),   {NULL, NULL, 0, NULL},
+};
+
+static PyType_Slot slots[] = {
+    {Py_tp_new, groups_new}, {Py_tp_dealloc, groups_dealloc}, {Py_tp_methods, methods}, {Py_sq_length, groups_length},
+    {0, NULL},
+};
+
+static PyType_Spec spec = {
+    .name = "map_reduce._kernel.ColumnGroups",
+    .basicsize = sizeof(ColumnGroups),
+    .flags = Py_TPFLAGS_DEFAULT,
+    .slots = slots,
+};
+
+int
+add_column_groups_type(PyObject *module)
+{
+    return add_type(module, &spec);
+}

@@ -1,0 +1,127 @@
+/* A hash table that numbers different sequences of words (cells.h) from 0, in the order in which they come. */
+
+#ifndef MAP_REDUCE_NUMBERING_H
+#define MAP_REDUCE_NUMBERING_H
+
+#include "cells.h"
+#include "table.h"
+
+typedef struct {
+    uint32_t hash;
+    uint32_t entry; /* the position of the sequence in the words; 0: the slot is free */
+} NumberingSlot;
+
+typedef struct {
+    NumberingSlot *slots;
+    uint64_t *words;  /* each sequence, after a word with its length and its number */
+    uint32_t *starts; /* the position of each sequence in the words */
+    size_t slot_count, word_count, word_room, count, start_room;
+} Numbering;
+
+/* Random seeds prevent an attacker from choosing keys that collide. */
+static inline uint32_t
+hash_words(const uint64_t seeds[2], const uint64_t *words, size_t count)
+{
+    uint64_t hash = seeds[0];
+    for (size_t at = 0; at < count; at += 2) {
+        hash = mix(words[at] ^ hash, (at + 1 < count ? words[at + 1] : 0) ^ seeds[1]);
+    }
+    return (uint32_t)mix(hash ^ seeds[0], seeds[1] | 1);
+}
+
+static inline const uint64_t *
+numbered_words(const Numbering *table, size_t number)
+{
+    return table->words + table->starts[number];
+}
+
+static inline size_t
+numbering_bytes(const Numbering *table)
+{
+    return table->slot_count * sizeof(NumberingSlot) + table->word_count * 8 + table->count * 4;
+}
+
+static inline void
+clear_numbering(Numbering *table)
+{
+    PyMem_RawFree(table->slots);
+    PyMem_RawFree(table->words);
+    PyMem_RawFree(table->starts);
+    *table = (Numbering){0};
+}
+
+/* Double the slots. -1: an exception. */
+static inline int
+grow_numbering(Numbering *table)
+{
+    size_t count = Py_MAX(2 * table->slot_count, 256);
+    NumberingSlot *slots = PyMem_RawCalloc(count, sizeof(NumberingSlot));
+    if (slots == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    for (size_t old = 0; old < table->slot_count; old++) {
+        if (table->slots[old].entry) {
+            size_t at = table->slots[old].hash & (count - 1);
+            while (slots[at].entry) {
+                at = (at + 1) & (count - 1);
+            }
+            slots[at] = table->slots[old];
+        }
+    }
+    PyMem_RawFree(table->slots);
+    table->slots = slots;
+    table->slot_count = count;
+    return 0;
+}
+
+static inline void
+prefetch_slot(const Numbering *table, uint32_t hash)
+{
+    if (table->slot_count) {
+        __builtin_prefetch(&table->slots[hash & (table->slot_count - 1)]);
+    }
+}
+
+static inline int
+are_same_words(const uint64_t *some, const uint64_t *others, size_t count)
+{
+    size_t at = 0;
+    while (at < count && some[at] == others[at]) {
+        at++;
+    }
+    return at == count;
+}
+
+/* The number of a sequence, which is added if it is new. -1: an exception. */
+static inline int64_t
+number_of(Numbering *table, const uint64_t *words, size_t count, uint32_t hash)
+{
+    if (3 * table->count >= table->slot_count && grow_numbering(table) < 0) {
+        return -1;
+    }
+    size_t mask = table->slot_count - 1, at = hash & mask;
+    for (; table->slots[at].entry; at = (at + 1) & mask) {
+        const uint64_t *known = table->words + table->slots[at].entry;
+        if (table->slots[at].hash == hash && known[-1] >> 32 == count && are_same_words(known, words, count)) {
+            return (uint32_t)known[-1];
+        }
+    }
+    size_t entry = table->word_count + 1;
+    if (entry + count > UINT32_MAX) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    if (reserve(&table->words, &table->word_room, entry + count, sizeof(uint64_t)) < 0 ||
+        reserve(&table->starts, &table->start_room, table->count + 1, sizeof(uint32_t)) < 0) {
+        return -1;
+    }
+    table->words[entry - 1] = (uint64_t)count << 32 | table->count;
+    memcpy(table->words + entry, words, count * sizeof(uint64_t));
+    table->word_count = entry + count;
+    table->slots[at] = (NumberingSlot){hash, (uint32_t)entry};
+    table->starts[table->count] = (uint32_t)entry;
+    return (int64_t)table->count++;
+}
+
+#endif

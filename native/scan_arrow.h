@@ -1,0 +1,10 @@
+/* The scanner of Arrow's columns: see scan_arrow.c. */
+
+#ifndef MAP_REDUCE_SCAN_ARROW_H
+#define MAP_REDUCE_SCAN_ARROW_H
+
+#include "cells.h"
+
+PyObject *scan_arrow(PyObject *module, PyObject *args);
+
+#endif

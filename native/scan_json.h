@@ -1,0 +1,10 @@
+/* The scanner of JSON lines: see scan_json.c. */
+
+#ifndef MAP_REDUCE_SCAN_JSON_H
+#define MAP_REDUCE_SCAN_JSON_H
+
+#include "cells.h"
+
+PyObject *scan_json(PyObject *module, PyObject *args);
+
+#endif

@@ -1,0 +1,201 @@
+/* Picks the wanted cells of lines with fields, and of rows of CSV (cells.h). The text must be valid UTF-8.
+ *
+ * Fields are given by their positions, from 0, or from the end if they are negative.
+ */
+
+#include "scan_text.h"
+
+#include "csv_cells.h"
+#include "words.h"
+
+#define PARTS_MAX 4096 /* a row with more cells is not plain, unless only its first ones are needed */
+
+typedef struct {
+    Py_ssize_t positions[FIELDS_MAX];
+    Py_ssize_t needed; /* how many parts of a line have to be found at most */
+    CsvCell *parts;    /* of the current row */
+} Picker;
+
+/* -1: an exception. */
+static int
+init_picker(Picker *picker, PyObject *fields)
+{
+    for (Py_ssize_t field = 0; field < PyTuple_GET_SIZE(fields); field++) {
+        Py_ssize_t position = picker->positions[field] = PyNumber_AsSsize_t(PyTuple_GET_ITEM(fields, field), NULL);
+        if (position == -1 && PyErr_Occurred()) {
+            return -1;
+        }
+        int needs_all = position < 0 || position >= PARTS_MAX;
+        picker->needed = Py_MAX(picker->needed, needs_all ? PARTS_MAX + 1 : position + 1);
+    }
+    if ((picker->parts = PyMem_RawMalloc((PARTS_MAX + 1) * sizeof(CsvCell))) == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    return 0;
+}
+
+static Py_ssize_t
+undouble_quotes(const char *text, Py_ssize_t length, char *out)
+{
+    return csv_unescape(&(CsvCell){text, length, 1}, out);
+}
+
+/* Add the row that has ``count`` parts. */
+static inline RowEnd
+pick(Cells *cells, const Picker *picker, Py_ssize_t count)
+{
+    Cell wanted[FIELDS_MAX];
+    for (int field = 0; field < cells->fields; field++) {
+        Py_ssize_t position = picker->positions[field];
+        position += position < 0 ? count : 0;
+        if (position < 0 || position >= count || count > PARTS_MAX) {
+            return ROW_NOT_PLAIN;
+        }
+        const CsvCell *part = &picker->parts[position];
+        wanted[field] = text_cell(part->start, part->length, part->is_escaped ? undouble_quotes : NULL);
+    }
+    return add_row(cells, wanted);
+}
+
+/* Whether a text has white space that is not ASCII. */
+static int
+has_other_space(const char *at, const char *end)
+{
+    for (at = first_other(at, end); end - at >= 2; at++) {
+        const unsigned char *bytes = (const unsigned char *)at;
+        Py_UCS4 code = 0;
+        if (bytes[0] == 0xc2) {
+            code = bytes[1];
+        }
+        else if (bytes[0] >> 4 == 0xe && end - at >= 3) {
+            code = (bytes[0] & 0xfu) << 12 | (bytes[1] & 0x3fu) << 6 | (bytes[2] & 0x3fu);
+        }
+        if (code && Py_UNICODE_ISSPACE(code)) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
+/* Find the first parts of a line as str.split() does, and return their number; -1 if the line is not plain. */
+static inline Py_ssize_t
+split_at_spaces(const char *line, const char *end, const Picker *picker)
+{
+    const char *at = line;
+    Py_ssize_t count = 0;
+    while (count < picker->needed) {
+        while (at < end && is_space(*at)) {
+            at++;
+        }
+        if (at == end) {
+            break;
+        }
+        const char *word = at;
+        at = word_end(at, end);
+        picker->parts[count++] = (CsvCell){word, at - word, 0};
+    }
+    return has_other_space(line, at) ? -1 : count;
+}
+
+static inline const char *
+find_separator(const char *at, const char *end, const char *separator, Py_ssize_t length)
+{
+    for (; (at = memchr(at, *separator, (size_t)(end - at))) != NULL && end - at >= length; at++) {
+        if (length == 1 || memcmp(at, separator, (size_t)length) == 0) {
+            return at;
+        }
+    }
+    return end;
+}
+
+/* Do the same as str.split(separator), except that an empty line has no parts. */
+static inline Py_ssize_t
+split_at(const char *at, const char *end, const Picker *picker, const char *separator, Py_ssize_t length)
+{
+    Py_ssize_t count = 0;
+    for (int has_more = at < end; has_more && count < picker->needed;) {
+        const char *stop = find_separator(at, end, separator, length);
+        picker->parts[count++] = (CsvCell){at, stop - at, 0};
+        has_more = stop < end;
+        at = has_more ? stop + length : end;
+    }
+    return count;
+}
+
+PyObject *
+scan_lines(PyObject *module, PyObject *args)
+{
+    Py_buffer data;
+    PyObject *fields;
+    Py_ssize_t start, length;
+    int keys, is_number;
+    const char *separator;
+    if (!PyArg_ParseTuple(args, "O!ipy#y*n", &PyTuple_Type, &fields, &keys, &is_number, &separator, &length, &data,
+                          &start)) {
+        return NULL;
+    }
+    Picker picker = {0};
+    const char *end = scan_end(&data, start), *at = end == NULL ? data.buf : (const char *)data.buf + start;
+    Cells *cells = end == NULL ? NULL : new_cells(module, fields, keys, is_number);
+    RowEnd ended = cells == NULL || init_picker(&picker, fields) < 0 ? ROW_FAILED : ROW_ADDED;
+    while (ended == ROW_ADDED && at < end) {
+        const char *next, *stop = line_end(at, end, &next);
+        Py_ssize_t count = length ? split_at(at, stop, &picker, separator, length) : split_at_spaces(at, stop, &picker);
+        ended = count < 0 ? ROW_NOT_PLAIN : count ? pick(cells, &picker, count) : add_empty_row(cells);
+        at = ended == ROW_ADDED ? next : at;
+    }
+    PyObject *result = scan_result(cells, ended, at - (const char *)data.buf);
+    PyMem_RawFree(picker.parts);
+    PyBuffer_Release(&data);
+    return result;
+}
+
+/* Whether a row can be one of the headers, which are tuples of bytes. */
+static inline int
+is_like_header(const CsvCell *parts, Py_ssize_t count, PyObject *headers)
+{
+    for (Py_ssize_t index = 0; index < PyTuple_GET_SIZE(headers); index++) {
+        PyObject *header = PyTuple_GET_ITEM(headers, index);
+        int is_like = PyTuple_Check(header) && PyTuple_GET_SIZE(header) == count;
+        for (Py_ssize_t at = 0; is_like && at < count; at++) {
+            PyObject *name = PyTuple_GET_ITEM(header, at);
+            is_like = parts[at].is_escaped ||
+                      (PyBytes_Check(name) && PyBytes_GET_SIZE(name) == parts[at].length &&
+                       memcmp(PyBytes_AS_STRING(name), parts[at].start, (size_t)parts[at].length) == 0);
+        }
+        if (is_like) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
+PyObject *
+scan_csv(PyObject *module, PyObject *args)
+{
+    Py_buffer data;
+    PyObject *fields, *headers;
+    Py_ssize_t start, width;
+    int keys, is_number;
+    CsvText text;
+    if (!PyArg_ParseTuple(args, "O!ipcppnO!y*n", &PyTuple_Type, &fields, &keys, &is_number, &text.separator,
+                          &text.is_quoted, &text.skips_spaces, &width, &PyTuple_Type, &headers, &data, &start)) {
+        return NULL;
+    }
+    Picker picker = {0};
+    text.end = scan_end(&data, start);
+    const char *at = text.at = text.end == NULL ? data.buf : (const char *)data.buf + start;
+    Cells *cells = text.end == NULL ? NULL : new_cells(module, fields, keys, is_number);
+    RowEnd ended = cells == NULL || init_picker(&picker, fields) < 0 ? ROW_FAILED : ROW_ADDED;
+    while (ended == ROW_ADDED && at < text.end) {
+        Py_ssize_t count = csv_next_row(&text, picker.parts, PARTS_MAX);
+        int is_plain = count > 0 && (count == width || !width) && !is_like_header(picker.parts, count, headers);
+        ended = is_plain ? pick(cells, &picker, count) : ROW_NOT_PLAIN;
+        at = ended == ROW_ADDED ? text.at : at;
+    }
+    PyObject *result = scan_result(cells, ended, at - (const char *)data.buf);
+    PyMem_RawFree(picker.parts);
+    PyBuffer_Release(&data);
+    return result;
+}
