@@ -78,7 +78,7 @@ def fields(
     *,
     value: Field | None = None,
     number: Field | None = None,
-) -> Callable[[Any, Any], MappedPairs]:
+) -> Fields:
     """Return a map function that gives a field of each line or row: ``(field, 1)``.
 
     Lines and lists have fields by number, from 1 as for ``awk`` and ``cut``, or from the end: -1 is
@@ -153,6 +153,7 @@ class Fields(_ConfiguredMap):
         is_single: whether the key is a single field, and not a tuple.
         value: the field for the value; None: the value is 1.
         is_number: whether the value must be a number.
+        pick: the same as a plain function, which is faster to call.
     """
 
     def __init__(
@@ -188,8 +189,46 @@ class Fields(_ConfiguredMap):
                 raise FunctionError(f"{self!r}: a field is a number or a name, not {shown(field)}")
             if field == 0:
                 raise FunctionError(f"{self!r}: fields are counted from 1, as in awk and cut")
+        self.pick = self._make_picker()
 
     def __call__(self, key: Any, record: Any) -> MappedPairs:
+        return self.pick(key, record)
+
+    def _make_picker(self) -> Callable[[Any, Any], MappedPairs]:
+        """Return a function that takes the usual records as directly as one written by hand."""
+        has_names = all(type(field) is str for field in self.all)
+        if not (has_names or all(type(field) is int for field in self.all)):
+            return self._pick_checked
+        places = [field if has_names or field < 0 else field - 1 for field in self.all]
+        key_place, value_place, separator = places[0], places[-1], self.separator
+        get_key = _tuple_getter(places[: len(self.fields)])
+        is_single, has_value, is_number = self.is_single, self.value is not None, self.is_number
+        row_type = dict if has_names else list
+
+        def pick(key: Any, record: Any) -> MappedPairs:
+            if type(record) is row_type:
+                parts = record
+            elif type(record) is str and record:
+                parts = record.split(separator)
+            else:
+                return self._pick_checked(key, record)
+            try:
+                value = parts[value_place] if has_value else 1
+                if is_number and type(value) is str:
+                    if "." not in value:
+                        value = int(value) if value.isdecimal() else _parse_number(value)
+                    elif (value := float(value)) - value:  # it is infinite
+                        return self._pick_checked(key, record)
+                elif is_number and type(value) is not float and type(value) is not int:
+                    value = self._to_number(value)
+                return [(parts[key_place] if is_single else get_key(parts), value)]
+            except (LookupError, TypeError, ValueError):
+                pass  # the checks below say what is wrong
+            return self._pick_checked(key, record)
+
+        return pick
+
+    def _pick_checked(self, key: Any, record: Any) -> MappedPairs:
         parts = record
         if isinstance(record, str):
             parts = record.split(self.separator) if record else ()
@@ -236,6 +275,17 @@ class Fields(_ConfiguredMap):
             raise ValueError(
                 f"{self!r}: field {self.value!r} is not a number, but {shown(value)}"
             ) from None
+
+
+def _tuple_getter(places: list[Any]) -> Callable[[Any], Any]:
+    first = places[0]
+    return operator.itemgetter(*places) if len(places) > 1 else lambda parts: (parts[first],)
+
+
+def is_ready_made(function: Any) -> bool:
+    """Return whether this is one of the map functions of this module."""
+    is_plain = any(function is known for known in (words, lower_words, lines))
+    return is_plain or isinstance(function, _ConfiguredMap)
 
 
 def _parse_number(text: str | bytes | bytearray) -> int | float:

@@ -27,6 +27,8 @@ from map_reduce.messages.splits import (
     is_keyed,
 )
 from map_reduce.readers import split_reader
+from map_reduce.readers.columns import read_columns
+from map_reduce.readers.columns.cells import WantedCells
 from map_reduce.readers.frames import RowsWithBadRecords
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.lines import Lines, PieceAt
@@ -71,22 +73,24 @@ def read_batches(
     *,
     keep_bad: bool = False,
     is_bad: BadFileTest = lambda path, error: True,
+    wanted: WantedCells | None = None,
 ) -> Iterator[Batch]:
     """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
 
     ``keep_bad``: yield undecodable lines as :class:`Undecodable`, and the unreadable part of a file
-    as one :class:`UnreadableInput`, if ``is_bad`` agrees.
+    as one :class:`UnreadableInput`, if ``is_bad`` agrees. ``wanted``: the cells that map needs, if
+    that is known (``readers/columns/``).
 
     Raises:
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
             names; each message names the file.
     """
     if isinstance(split, FileTexts):
-        return _read_files(files_in_split(split), 0, keep_bad, is_bad)
+        return _read_files(files_in_split(split), 0, keep_bad, is_bad, wanted)
     if isinstance(split, FileText):
-        return _read_files((split,), split.first_line, keep_bad, is_bad)
+        return _read_files((split,), split.first_line, keep_bad, is_bad, wanted)
     if isinstance(split, BlockText):
-        return _read_block(split, _require_block(block), keep_bad)
+        return _read_block(split, _require_block(block), keep_bad, wanted)
     if isinstance(split, UnreadFiles):
         return _report_unread_files(split, keep_bad)
     if isinstance(split, PartItems):
@@ -289,9 +293,12 @@ def _on_demand(data: bytes) -> LinesOnDemand | None:
 
 
 def _read_records(
-    lines: Lines, pieces: Iterable[PieceAt], number: int
+    lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells | None
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
     """Yield batches of records, each with their numbers and the bytes read so far."""
+    if wanted is not None and (columns := read_columns(lines, pieces, number, wanted)):
+        yield from columns
+        return
     if compiled is None or not lines.is_plain or lines.format.rows.kind:
         yield from get_record_kind(lines.format).read(lines, pieces, number)
         return
@@ -307,12 +314,16 @@ def _read_records(
 
 
 def _read_files(
-    splits: Iterable[FileText], position: int, keep_bad: bool, is_bad: BadFileTest
+    splits: Iterable[FileText],
+    position: int,
+    keep_bad: bool,
+    is_bad: BadFileTest,
+    wanted: WantedCells | None,
 ) -> Iterator[Batch]:
     """Read several texts in turn. Record numbers start again in each, but positions continue."""
     bytes_before = 0
     for split in splits:
-        texts = read_text_streams(split)
+        texts = read_text_streams(split, needed=() if wanted is None else wanted.names)
         path, next_line, has_started = split.path, split.first_line, False
         while True:
             try:
@@ -322,7 +333,7 @@ def _read_files(
                 path, next_line, has_started = text.path, text.first_line, True
                 lines = text.lines(keep_bad=keep_bad)
                 for numbers, records, bytes_in in _read_records(
-                    lines, text.pieces, text.first_line
+                    lines, text.pieces, text.first_line, wanted
                 ):
                     positions = range(position, position + len(records))
                     read = bytes_before + bytes_in
@@ -368,11 +379,14 @@ def _breaks_next_split(split: FileText) -> bool:
     return split.format.rows.kind == "csv" and split.end < split.file_size
 
 
-def _read_block(split: BlockText, block: Path, keep_bad: bool) -> Iterator[Batch]:
+def _read_block(
+    split: BlockText, block: Path, keep_bad: bool, wanted: WantedCells | None
+) -> Iterator[Batch]:
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
     with open(block, "rb", buffering=0) as file:
-        for numbers, records, bytes_in in _read_records(lines, _read_pieces(file), position):
+        pieces = _read_pieces(file)
+        for numbers, records, bytes_in in _read_records(lines, pieces, position, wanted):
             positions = range(position, position + len(records))
             yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
             position = positions.stop

@@ -40,6 +40,7 @@ class LoadedFunctions(NamedTuple):
         flattens: whether reduce returns any number of results for a key, as an iterable.
         growth_bytes_max: the task spills when its data takes this much memory, even if there is
             room for more.
+        ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error.
     """
 
     map: Callable[[Any, Any], Any]
@@ -52,6 +53,7 @@ class LoadedFunctions(NamedTuple):
     limit: int | None = None
     flattens: bool = False
     growth_bytes_max: int | None = None
+    ready_made: Callable[[Any, Any], Any] | None = None
 
 
 def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedFunctions:

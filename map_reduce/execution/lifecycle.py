@@ -11,6 +11,7 @@ from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.counting import CountingMap, with_ones
 from map_reduce.execution.reduce.formatting import FormattingReduce
 from map_reduce.execution.reduce.secondary_sort import SortingReduce
+from map_reduce.maps import Fields
 
 
 def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
@@ -40,4 +41,4 @@ def begin_task(function: Any, *, record_by_record: bool = False) -> TaskFunction
             return ((key, formatted.text(key, result)) for key, result in inner.end())
 
         return TaskFunction(formatted, end)
-    return TaskFunction(function, no_final_pairs)
+    return TaskFunction(function.pick if type(function) is Fields else function, no_final_pairs)

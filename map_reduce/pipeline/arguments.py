@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from map_reduce import maps
 from map_reduce.errors import ConfigError, FunctionError, shortened, shown
 from map_reduce.job import Options
 from map_reduce.pipeline.plan import ItemKey
@@ -40,6 +41,8 @@ def _name_argument(argument: Any) -> str:
         return _name_argument(argument.func)
     if isinstance(argument, dict | tuple):
         return ", ".join(map(repr, argument))
+    if isinstance(argument, maps.Fields | maps.Matches):
+        return argument.__qualname__
     if callable(argument):
         name = getattr(argument, "__name__", None) or getattr(argument, "name", None)
         return name.strip("<>") if isinstance(name, str) else type(argument).__name__

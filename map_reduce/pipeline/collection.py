@@ -7,9 +7,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args, overload
 
-from map_reduce import reducers
+from map_reduce import maps, reducers
 from map_reduce.client.inputs.describe import list_inputs
-from map_reduce.errors import BadKeyError, ConfigError, did_you_mean, shown
+from map_reduce.errors import BadKeyError, ConfigError, FunctionError, did_you_mean, shown
 from map_reduce.job import Options, check_combiner, check_options
 from map_reduce.pipeline import explain, plan, steps
 from map_reduce.pipeline.arguments import (
@@ -88,8 +88,21 @@ class Pipeline(Generic[T_co]):
     def __reduce__(self) -> Any:
         raise TypeError("a pipeline runs only in the program that has made it")
 
-    def map(self, function: Callable[[T_co], U]) -> Pipeline[U]:
-        """Replace each item by ``function(item)``."""
+    @overload
+    def map(self, function: Callable[[T_co], U]) -> Pipeline[U]: ...
+
+    @overload
+    def map(self, function: maps.Fields) -> Pipeline[tuple[Any, Any]]: ...
+
+    def map(self, function: Callable[..., Any]) -> Pipeline[Any]:
+        """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives."""
+        if isinstance(function, maps.Fields):
+            return self._apply(name_call("map", function), plan.ApplyReadyMade(function))
+        if maps.is_ready_made(function):
+            raise FunctionError(
+                f"{name_call('map', function)}: this function gives a list of pairs for each item; "
+                f"write {name_call('flat_map', function)}"
+            )
         return self._apply(
             name_call("map", function), plan.MapItems(check_function("map", function))
         )
@@ -99,11 +112,22 @@ class Pipeline(Generic[T_co]):
         operation = plan.FilterItems(check_function("filter", function))
         return self._apply(name_call("filter", function), operation)
 
-    def flat_map(self, function: Callable[[T_co], Iterable[U]]) -> Pipeline[U]:
+    @overload
+    def flat_map(self, function: Callable[[T_co], Iterable[U]]) -> Pipeline[U]: ...
+
+    @overload
+    def flat_map(
+        self, function: Callable[[Any, T_co], list[tuple[K, V]]]
+    ) -> Pipeline[tuple[K, V]]: ...
+
+    def flat_map(self, function: Callable[..., Any]) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
         A text or a dict is an error, because its characters or keys are rarely what is meant.
+        A function of :mod:`map_reduce.maps` gives its (key, value) pairs.
         """
+        if maps.is_ready_made(function):
+            return self._apply(name_call("flat_map", function), plan.ApplyReadyMade(function))
         operation = plan.FlatMapItems(check_function("flat_map", function))
         return self._apply(name_call("flat_map", function), operation)
 

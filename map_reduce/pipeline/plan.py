@@ -10,6 +10,7 @@ and the order of their fields are a format.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -45,6 +46,16 @@ class FilterItems(ItemOperation, frozen=True):
 
 class FlatMapItems(ItemOperation, frozen=True):
     function: Callable[[Any], Any]
+
+
+class ApplyReadyMade(ItemOperation, frozen=True):
+    """Replaces each item by the pairs that a function of :mod:`map_reduce.maps` gives for it."""
+
+    ready_made: Callable[[Any, Any], Any]
+
+    @property
+    def function(self) -> Callable[[Any], Any]:
+        return partial(getattr(self.ready_made, "pick", self.ready_made), None)
 
 
 class MapBatches(ItemOperation, frozen=True):

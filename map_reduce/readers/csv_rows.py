@@ -204,6 +204,10 @@ class CsvReader:
                 "escape='\\\\' or --escape '\\'"
             )
 
+    def note_rows(self) -> None:
+        """Note that other code has read valid rows of this text."""
+        self._has_rows = True
+
     def _parse(self, lines: list[Any], first: int) -> tuple[Sequence[int], list[Any], int]:
         """Parse the rows that end in these lines. Also returns how many lines they take."""
         bad = {}

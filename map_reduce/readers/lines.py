@@ -149,7 +149,7 @@ class Lines:
             content = line.rstrip(b"\r\n" if len(self.ends.mark) == 1 else b"\r\n\0")
             return Undecodable(content, f"not {self.format.encoding}: {_describe_position(error)}")
 
-    def skip_bytes(self, data: bytes) -> None:
+    def skip_bytes(self, data: bytes | memoryview) -> None:
         """Count bytes that other code has decoded."""
         self._offset += len(data)
 

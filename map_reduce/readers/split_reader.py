@@ -60,10 +60,13 @@ class Text(NamedTuple):
         return Lines(self.path, self.format, self.start, packed=self.packed, keep_bad=keep_bad)
 
 
-def read_text_streams(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
+def read_text_streams(
+    split: FileText, piece_bytes: int = 0, needed: tuple[str, ...] = ()
+) -> Iterator[Text]:
     """Yield the texts of a split in order. Read each text before the next one.
 
-    ``piece_bytes``: how much to read at a time.
+    ``piece_bytes``: how much to read at a time. ``needed``: the columns that a table must keep; ()
+    means all.
 
     Raises (also while the pieces are read):
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: each
@@ -82,7 +85,7 @@ def read_text_streams(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
             return
         if get_record_kind(split.format).is_table:
             if split.end:
-                yield _table_text(file, split, size)
+                yield _table_text(file, split, size, needed)
             file.check_unchanged(split)
             return
         whole = msgspec.structs.replace(split, start=0, end=split.file_size)
@@ -138,9 +141,11 @@ def read_downloaded_texts(split: FileText, piece_bytes: int) -> Iterator[Text]:
         yield from _unpack_texts(source, split.path, split.format, source, piece_bytes)
 
 
-def _table_text(file: OpenFile | RemoteFile, split: FileText, piece_bytes: int) -> Text:
+def _table_text(
+    file: OpenFile | RemoteFile, split: FileText, piece_bytes: int, needed: tuple[str, ...] = ()
+) -> Text:
     kind: Any = get_record_kind(split.format)
-    pieces = kind.pieces(file, split, piece_bytes)
+    pieces = kind.pieces(file, split, piece_bytes, needed)
     return Text(split.path, split.format, split.start, split.first_line, pieces, False)
 
 

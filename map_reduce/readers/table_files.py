@@ -110,6 +110,9 @@ class TableFile:
         """Yield the record batches of a group."""
         raise NotImplementedError
 
+    def select(self, columns: tuple[str, ...]) -> None:
+        """Let :meth:`read` leave out the other columns, if that saves time."""
+
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
         """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
 
@@ -217,6 +220,10 @@ class _ParquetTable(TableFile):
 
     def row_count(self, group: int) -> int:
         return int(self._groups[group].num_rows)
+
+    def select(self, columns: tuple[str, ...]) -> None:
+        self._columns = list(columns)
+        self._int96 = [name for name in self._int96 if name in columns]
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1

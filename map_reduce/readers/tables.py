@@ -53,15 +53,27 @@ class TableRows(RecordKind):
         table = open_table(file, whole, self.rows.columns)
         return table.parts(pieces, 1 if self.batches else GROUP_PARTS_MAX)
 
-    def pieces(self, file: OpenFile, split: FileText, piece_bytes: int) -> Iterator[PieceAt]:
-        """Yield the rows of a split as frames of about ``piece_bytes`` or more."""
-        table = open_table(file, split, self.rows.columns)
+    def pieces(
+        self, file: OpenFile, split: FileText, piece_bytes: int, needed: tuple[str, ...] = ()
+    ) -> Iterator[PieceAt]:
+        """Yield the rows of a split as frames of about ``piece_bytes`` or more.
+
+        Args:
+            needed: if the rows have all these columns, the others are left out.
+        """
+        columns = self.rows.columns
+        table = open_table(file, split, columns)
+        names = columns or [*table.names, *parse_partition_columns(split.path, None, table.names)]
+        is_narrow = bool(needed) and not self.batches and {*needed} <= {*names}
+        if is_narrow:
+            columns = needed
+            table.select(columns)
         from map_reduce.readers.arrow_values import simplify  # needs pyarrow, which is there now
 
         partition_values = parse_partition_columns(
-            split.path, self.rows.columns or None, table.names, self.rows.texts
+            split.path, columns or None, table.names, self.rows.texts
         )
-        if self.batches:
+        if self.batches or is_narrow:
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:
             rows_max = ROWS_MAX
@@ -104,15 +116,14 @@ class TableRows(RecordKind):
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         number = first_line
-        for frame, bytes_in in self.whole(lines, pieces):
-            for batch in _decode_frame(frame):
-                if self.batches:
-                    yield [number], [batch], bytes_in
-                else:
-                    for start in range(0, batch.num_rows, ROWS_MAX):
-                        rows = _to_dicts(lines, batch.slice(start, ROWS_MAX), number + start)
-                        yield range(number + start, number + start + len(rows)), rows, bytes_in
-                number += batch.num_rows
+        for batch, bytes_in in read_record_batches(lines, pieces):
+            if self.batches:
+                yield [number], [batch], bytes_in
+            else:
+                for start in range(0, batch.num_rows, ROWS_MAX):
+                    rows = to_dicts(lines, batch.slice(start, ROWS_MAX), number + start)
+                    yield range(number + start, number + start + len(rows)), rows, bytes_in
+            number += batch.num_rows
 
     def count(self, lines: Lines, data: bytes) -> int:
         rows = at = 0
@@ -129,7 +140,14 @@ class TableBatches(TableRows):
     batches = True
 
 
-def _to_dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
+def read_record_batches(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[tuple[Any, int]]:
+    """Yield the record batches in frames, each with how many bytes of the split were read."""
+    for frame, bytes_in in TableRows(lines.format.rows).whole(lines, pieces):
+        for batch in _decode_frame(frame):
+            yield batch, bytes_in
+
+
+def to_dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
     """Return the rows of a batch; :class:`Undecodable` for bad ones, if ``lines`` keep those."""
     from map_reduce.readers.arrow_values import column_values
 

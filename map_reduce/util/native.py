@@ -20,6 +20,8 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
+from map_reduce.util.native_columns import CompiledColumns
+
 VERSION = 15
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
@@ -145,7 +147,7 @@ class CompiledCsvParser(Protocol):
         Python must read; and the position after them. Each row is one line."""
 
 
-class Compiled(Protocol):
+class Compiled(CompiledColumns, Protocol):
     """The functions of ``native/`` for pairs and groups.
 
     Functions for lists return None if everything was done; otherwise the index of the first item
@@ -265,11 +267,8 @@ class Compiled(Protocol):
         ``lowers``: as ``lower_words``; ASCII letters must already be in lower case.
         """
 
-    def add_fields(
-        self, table: CompiledTable, lines: bytes, field: int, separator: str | None, number: int, /
-    ) -> bool:
-        """Do the same with a field of each line, as in ``maps.fields``. Field 0 is the whole line.
-        ``number`` 0: the value is 1 instead of a number field."""
+    def add_whole_lines(self, table: CompiledTable, lines: bytes, /) -> bool:
+        """Do the same with each line, as ``maps.lines`` does."""
 
     def find(self, data: bytes, text: bytes, start: int, /) -> int:
         """``data.find(text, start)``, faster if the text is rare. It must not be empty."""

@@ -62,16 +62,9 @@ PATTERNS = [
     "(?=a)",
     "a\n",
 ]
-FIELDS = st.builds(
-    lambda field, separator, number: maps.fields(field, separator, number=number),
-    st.integers(1, 3),
-    st.sampled_from([None, None, " ", ";", " a", "é", "\r"]),
-    st.one_of(st.none(), st.integers(1, 3)),
-)
 FUNCTIONS = st.one_of(
     st.sampled_from([maps.words, maps.lower_words, maps.lines]),
     st.sampled_from(PATTERNS).map(maps.matches),
-    FIELDS,
 )
 
 
@@ -121,10 +114,6 @@ def split_of(path: Path, **format: Any) -> FileText:
     partitions=st.sampled_from([0, 0, 3]),
     piece_bytes=st.sampled_from([1, 16, 1 << 18]),
 )
-@example(b"a 1\na 999999999999999999\n" * 20, maps.fields(1, number=2), reducers.sum, 0, 1 << 18)
-@example(b"a 2\na 1.5\n", maps.fields(1, number=2), reducers.sum, 3, 1 << 18)
-@example(b"a 2\n", maps.fields(1, number=2), reducers.count, 0, 1 << 18)
-@example(b"a 2\n", maps.fields(1 << 80), reducers.count, 0, 1 << 18)
 @example(b"a\n" + b"x" * 99 + b"\n", maps.lines, reducers.count, 0, 1 << 18)
 @example(b"aB\n" * 40 + b"B\n" * 40, maps.matches("a"), reducers.count, 0, 16)
 def test_the_text_fast_path_gives_the_same_as_calling_map(
@@ -157,8 +146,6 @@ def only_quickly(monkeypatch, with_compiled_part):
         (maps.lines, {"Ab é 1": 2, "1 漢 12": 2}),
         (maps.matches("漢|b"), {"Ab é 1": 2, "1 漢 12": 2}),
         (maps.matches("b é"), {"Ab é 1": 2}),
-        (maps.fields(2), {"é": 2, "漢": 2}),
-        (maps.fields(1, " ", number=3), {"Ab": 2, "1": 24}),
     ],
     ids=lambda given: getattr(given, "__qualname__", ""),
 )

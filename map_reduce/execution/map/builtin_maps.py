@@ -1,14 +1,13 @@
 """Runs ready-made maps on whole chunks of text, without a call for each line.
 
-If a job only counts what ``map_reduce.maps`` finds in the lines of files, or adds up numbers there,
-the text need not be divided into lines::
+If a job only counts the words or lines of files, the text need not be divided into lines::
 
     the map loop   bytes ─▶ lines ─▶ map ─▶ pairs ─▶ table
     here           bytes ──────────────────────────▶ table       (``native/maps.c``)
 
 ``matches`` searches for a literal part of its pattern, and then looks only at the lines that have
-it. If anything unusual comes, the split is restarted in the map loop: bytes that are not UTF-8, a
-line without the field, a number with a sign.
+it. At bytes that are not UTF-8, the split is restarted in the map loop. ``fields`` runs in that
+loop from the beginning (``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from importlib import import_module
 from itertools import repeat
 from typing import Any
@@ -38,9 +38,6 @@ LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 
 RARE_LINE_RATIO = 16
 """A text is rare if at most one in this many lines has it."""
-
-FIELD_MAX = 1 << 30
-"""Fields with higher numbers, which no line has, are left to the map loop."""
 
 HEAVY_AFTER_S = 1.0
 """Lines are called slow only after they have taken this long together."""
@@ -116,8 +113,8 @@ class TextCounter:
 
 
 def unwrap_map(functions: LoadedFunctions) -> Any:
-    """The map function as the user passed it."""
-    function = functions.map
+    """The map function as the user passed it, to a job or as a pipeline's only step."""
+    function = functions.ready_made or functions.map
     return function.map if isinstance(function, CountingMap) else function
 
 
@@ -126,10 +123,6 @@ def has_text_fast_path(functions: LoadedFunctions) -> bool:
     function = unwrap_map(functions)
     if compiled is None or functions.sorts:
         return False
-    if type(function) is maps.Fields:
-        counts = function.value is None or function.is_number
-        numbers = all(type(field) is int and 0 < field <= FIELD_MAX for field in function.all)
-        return function.is_single and counts and numbers
     known = maps.words, maps.lower_words, maps.lines
     return type(function) is maps.Matches or any(function is each for each in known)
 
@@ -137,15 +130,12 @@ def has_text_fast_path(functions: LoadedFunctions) -> bool:
 def choose_text_adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
     """A function that adds what a map function finds in lines to the table; False: it cannot."""
     assert compiled is not None
-    add_words, add_fields, native_table = compiled.add_words, compiled.add_fields, table.table
+    add_words, native_table = compiled.add_words, table.table
     if function is maps.words:
         return lambda data: add_words(native_table, data, False)
     if function is maps.lower_words:
         return lambda data: add_words(native_table, data.lower(), True)
-    if function is maps.lines:
-        return lambda data: add_fields(native_table, data, 0, None, 0)
-    [field], separator, number = function.fields, function.separator, function.value or 0
-    return lambda data: add_fields(native_table, data, field, separator, number)
+    return partial(compiled.add_whole_lines, native_table)
 
 
 class LinePrefilter:

@@ -29,6 +29,7 @@ from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.steps import StepFailure, StepLabel
 from map_reduce.execution.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split
+from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)
 
@@ -106,6 +107,8 @@ class SplitCursor:
 
     def _keys(self, batch: Batch) -> Iterator[Any]:
         """Return one key more than there are values. If it is left, the loop has ended early."""
+        if type(batch.values) is ScannedRows:  # map is not called for them
+            return iter(())
         if not is_numbered(self._split):  # map ignores the numbers, so none have to be made
             return repeat(0, len(batch.values) + 1)
         if isinstance(batch.keys, range):

@@ -12,6 +12,9 @@ stream is added in chunks, so memory is checked even while one record gives a mi
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
 changing the collector. Their size follows the growth of memory (:class:`BatchSizer`). Skipping bad
 records and noting each record for a crash report are wrappers around the map function.
+
+Rows that were read as cells need no call. They are grouped, and come as a stream of pairs
+(``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -28,11 +31,13 @@ from map_reduce.execution.map.collectors.contract import (
     EncodedSegments,
     RestartNeeded,
 )
+from map_reduce.execution.map.column_groups import ColumnGrouper
 from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.steps import StepFailure
+from map_reduce.readers.columns.cells import ScannedRows
 
 BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14
 """How many records are mapped between two checks of memory."""
@@ -47,6 +52,7 @@ class Mapper:
     Args:
         function: the map function, with any wrappers.
         end: returns the pairs that the function gives after the last record.
+        grouper: takes the rows that were read as cells, if there can be any.
     """
 
     def __init__(
@@ -57,7 +63,9 @@ class Mapper:
         collector: Collector,
         context: CollectorContext,
         tracker: ProgressTracker,
+        grouper: ColumnGrouper | None = None,
     ) -> None:
+        self._grouper = grouper
         self._function = function
         self._end = end
         self._cursor = cursor
@@ -79,10 +87,15 @@ class Mapper:
         self._tracker.origin, self._tracker.locate = cursor.origin, cursor.locate
         try:
             for keys, records in cursor.read(self._batch_sizer):
-                self._map_batch(keys, records)
+                if type(cursor.batch.values) is ScannedRows:
+                    self._group(cursor.batch.values)
+                else:
+                    self._add_grouped()
+                    self._map_batch(keys, records)
                 self._checkpoint(self._batch_sizer, len(cursor.batch.values), new_pairs=0)
         except BatchEndedEarly:
             raise self._failure(StopIteration()) from None
+        self._add_grouped()
         try:
             last_pairs = iter(self._end())
         except BaseException as error:
@@ -91,6 +104,16 @@ class Mapper:
         self._tracker.origin = return_none
         self._changes.check()
         return self._collector.finish()
+
+    def _group(self, rows: ScannedRows) -> None:
+        assert self._grouper is not None
+        if self._grouper.add(rows):
+            self._add_grouped()
+
+    def _add_grouped(self) -> None:
+        if self._grouper:
+            with self._tracker.window.paused():  # otherwise the current record would look slow
+                self._add_stream(self._grouper.take_pairs(self._collector))
 
     def _map_batch(self, keys: Iterator[Any], records: Iterator[Any]) -> None:
         function, add = self._function, self._collector.add

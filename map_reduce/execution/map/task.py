@@ -2,12 +2,13 @@
 
 There are up to three passes over the split. Nearly all tasks need only one:
 
-1. A ready-made map on plain text runs without a call for each line (``builtin_maps.py``).
+1. Ready-made maps count words or lines of plain text without a call for each (``builtin_maps.py``).
 2. The map loop runs with the fastest collector, which converts itself if it has to.
 3. If the collector cannot go on (:class:`RestartNeeded`), the loop runs with the general one.
 
 An attempt that skips bad records only makes the last pass. One that shuffles nothing has a single
-collector (:meth:`MapPhase.write`).
+collector (:meth:`MapPhase.write`). In each pass of the map loop, ``maps.fields`` gets its plain
+rows as columns (``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.batches import Batch, read_batches, read_text_chunks
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.lifecycle import begin_task
-from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path
+from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path, unwrap_map
 from map_reduce.execution.map.collectors import choose_collector, may_add_up
 from map_reduce.execution.map.collectors.contract import (
     Collector,
@@ -31,6 +32,7 @@ from map_reduce.execution.map.collectors.contract import (
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.part import PartCollector
 from map_reduce.execution.map.collectors.sums import SumTableCollector
+from map_reduce.execution.map.column_groups import ColumnGrouper
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import Mapper
@@ -40,7 +42,10 @@ from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
+from map_reduce.maps import Fields
 from map_reduce.messages.work import MapWork, WholeWork
+from map_reduce.readers.columns.cells import FIELDS_MAX, WantedCells
+from map_reduce.util.native import compiled
 
 
 class MappedSplit(NamedTuple):
@@ -118,7 +123,15 @@ class MapPhase:
 
     def _map_fast(self) -> MappedSplit:
         context = self._new_context()
-        return self._map(*choose_collector(self._functions, self._work, context), context)
+        functions = self._functions
+        if type(fields := unwrap_map(functions)) is not Fields:
+            return self._map(*choose_collector(functions, self._work, context), context)
+        # Grouped rows come as their number, so the collector must add, even in a job that counts.
+        collector, _ = choose_collector(functions._replace(map=fields), self._work, context)
+        function = functions.map
+        if isinstance(function, CountingMap) and fields.value is None:  # its values are ones
+            function = function.map
+        return self._map(collector, function, context)
 
     def _map_generally(self) -> MappedSplit:
         context = self._new_context()
@@ -129,22 +142,36 @@ class MapPhase:
     ) -> MappedSplit:
         note, bad_records = self._note, self._bad_records
         function, end = begin_task(function, record_by_record=bad_records is not None)
+        wanted, grouper = self._find_wanted_cells(), None
+        if wanted is not None and wanted.scans:
+            bound_bytes = self._spiller.gauge.bound_bytes
+            grouper = ColumnGrouper(wanted.function, self._functions, bound_bytes)
         cursor = SplitCursor(
-            self._work.split, self._read(), self._tracker, note, self._functions.step
+            self._work.split, self._read(wanted), self._tracker, note, self._functions.step
         )
         if note is not None:
             function = TracingMap(function, cursor, note)
         if bad_records is not None:
             groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
             function = SkippingMap(function, cursor, bad_records, groups, context.sorts, note)
-        segments = Mapper(function, end, cursor, collector, context, self._tracker).run()
+        segments = Mapper(function, end, cursor, collector, context, self._tracker, grouper).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
 
-    def _read(self) -> Iterator[Batch]:
-        split, bad_records = self._work.split, self._bad_records
+    def _find_wanted_cells(self) -> WantedCells | None:
+        function = unwrap_map(self._functions)
+        if type(function) is not Fields:
+            return None
+        checks_keys = self._bad_records is not None and self._functions.sorts
+        needs_records = self._note is not None or checks_keys
+        scans = compiled is not None and not needs_records and len(function.all) <= FIELDS_MAX
+        return WantedCells(function, scans)
+
+    def _read(self, wanted: WantedCells | None) -> Iterator[Batch]:
+        split, block, bad_records = self._work.split, self._block, self._bad_records
         if bad_records is None:
-            return read_batches(split, self._block)
-        return read_batches(split, self._block, keep_bad=True, is_bad=bad_records.is_bad_file)
+            return read_batches(split, block, wanted=wanted)
+        is_bad = bad_records.is_bad_file
+        return read_batches(split, block, keep_bad=True, is_bad=is_bad, wanted=wanted)
 
     def _new_context(self) -> CollectorContext:
         functions = self._functions

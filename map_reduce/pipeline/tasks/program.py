@@ -7,7 +7,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from map_reduce import reducers
+from map_reduce import maps, reducers
 from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.stages import StagedFunctions, StageTask
@@ -100,6 +100,9 @@ class _StageProgram:
             )
         if isinstance(output, plan.JoinGroups | plan.SortGroups):
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
+        if task.input is not None:
+            operations = self._stage.feeds[task.input].operations
+            functions = functions._replace(ready_made=_find_ready_made(operations, output))
         return functions._replace(step=output.label if output.label.text else None)
 
     def _shuffle_functions(
@@ -170,7 +173,7 @@ class _StageProgram:
                 return fusion.transform, operation.function
             case plan.FilterItems():
                 return fusion.select, operation.function
-            case plan.FlatMapItems():
+            case plan.FlatMapItems() | plan.ApplyReadyMade():
                 return fusion.expand, operation.function
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)
@@ -200,6 +203,20 @@ class _StageProgram:
             self._side_values[stage] = read()
         value: _Value = self._side_values[stage]
         return value
+
+
+def _find_ready_made(
+    operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
+) -> Callable[[Any, Any], Any] | None:
+    """Return the ready-made map that gives the same pairs as a feed, if there is one."""
+    match operations, output:
+        case (plan.ApplyReadyMade(ready_made=function),), plan.ReduceGroups():
+            return function
+        case (plan.KeyItems(key=key, purpose="count"),), plan.CountGroups():
+            names: Any = key
+            if all(type(name) is str for name in (key if isinstance(key, tuple) else [key])):
+                return maps.fields(names)
+    return None
 
 
 def _traced(

@@ -1,0 +1,106 @@
+"""Groups the rows that were read as cells, and turns them into a few pairs for the collector.
+
+If the map function is ``maps.fields``, plain rows come without Python objects
+(``readers/columns/``), and the function is called only for the others::
+
+    plain rows ──▶ cells ──▶ groups ──▶ a few pairs for each key ──┬─▶ collector
+    other rows ──▶ records ──▶ map ──▶ a pair for each row ────────┘
+
+The groups are emptied before other rows are mapped, so the values of a key keep their order.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from itertools import chain, repeat
+from typing import Any
+
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map.collectors.contract import Collector
+from map_reduce.execution.map.collectors.sums import SumDictCollector, SumTableCollector
+from map_reduce.execution.map.counting import CountingMap
+from map_reduce.maps import Fields
+from map_reduce.readers.columns.cells import ScannedRows, decode_cell
+from map_reduce.reducers import Reducer
+from map_reduce.reducers.columns import condense
+from map_reduce.util.native import compiled, kinds_of
+
+HELD_BYTES_MAX = 16 << 20
+"""The groups are emptied when they need this much memory."""
+
+SHARE_OF_BOUND = 64
+"""They also need no more than this part of the task's memory."""
+
+ROWS_AT_FIRST = 1 << 12
+"""Without a combiner, so many rows are handed over early: the collector adapts to them."""
+
+ROWS_PER_KEY_MIN = 8
+"""With fewer rows for the average key, partial results take longer than the values themselves."""
+
+ROWS_AT_A_TIME = 1 << 12
+"""How many rows become objects at a time, if each becomes a pair."""
+
+
+class ColumnGrouper:
+    """Holds scanned rows until it pays to hand them over.
+
+    Args:
+        bound_bytes: how much memory the task can use.
+    """
+
+    def __init__(self, fields: Fields, functions: LoadedFunctions, bound_bytes: int) -> None:
+        assert compiled is not None
+        tuple_length = 0 if fields.is_single else len(fields.fields)
+        counts = isinstance(functions.map, CountingMap)
+        self._groups = compiled.ColumnGroups(os.urandom(16), tuple_length, counts, decode_cell)
+        self._reducer = _find_combining_reducer(functions)
+        self._bytes_max = min(HELD_BYTES_MAX, bound_bytes // SHARE_OF_BOUND)
+        self._is_probed = functions.combine is None
+
+    def __len__(self) -> int:
+        return len(self._groups)
+
+    def add(self, rows: ScannedRows) -> bool:
+        """Add rows, and return whether it is time for :meth:`take_pairs`."""
+        groups = self._groups
+        groups.add(rows.cells, rows.start, rows.end)
+        if self._is_probed and len(groups) >= ROWS_AT_FIRST:
+            self._is_probed = False
+            return True
+        return groups.held_bytes() >= self._bytes_max
+
+    def take_pairs(self, collector: Collector) -> Iterator[tuple[Any, Any]]:
+        """Return pairs that replace all rows. Read all of them before more rows are added."""
+        return chain.from_iterable(self._take_parts(collector))
+
+    def _take_parts(self, collector: Collector) -> Iterator[Iterator[tuple[Any, Any]]]:
+        groups, keys = self._groups, self._groups.keys()
+        if (pairs := self._condense(keys, collector)) is not None:
+            yield pairs
+        else:
+            for start in range(0, len(groups), ROWS_AT_A_TIME):
+                yield zip(*groups.rows(keys, start, ROWS_AT_A_TIME), strict=True)
+        groups.clear()
+
+    def _condense(self, keys: list[Any], collector: Collector) -> Iterator[tuple[Any, Any]] | None:
+        """Return fewer pairs than there are rows, or None if that is wrong or does not pay."""
+        groups = self._groups
+        if isinstance(collector, SumTableCollector | SumDictCollector):
+            totals = groups.totals()
+            if kinds_of(totals) == {int}:
+                return zip(keys, totals, strict=True)
+        if self._reducer is None or len(groups) < ROWS_PER_KEY_MIN * len(keys):
+            return None
+        if len(set(keys)) < len(keys):  # the values of 1 and 1.0 have to stay in their order
+            return None
+        values = condense(self._reducer, keys, groups)
+        repeated = chain.from_iterable(map(repeat, keys, map(len, values)))
+        return zip(repeated, chain.from_iterable(values), strict=True)
+
+
+def _find_combining_reducer(functions: LoadedFunctions) -> Reducer | None:
+    """Return the ready-made reducer whose combiner the job has, if there is one."""
+    reducer = getattr(functions.combine, "__self__", None)
+    is_own = isinstance(reducer, Reducer) and functions.combine == reducer.combine
+    return reducer if is_own else None

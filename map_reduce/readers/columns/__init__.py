@@ -1,0 +1,26 @@
+"""Reads only the cells that ``maps.fields`` needs, without a Python object for a row.
+
+Scanners of the compiled part (``native/cells.h``) take the plain rows. All other rows are read by
+the ordinary reader of their kind, so its rules and messages apply to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from map_reduce.readers.columns.cells import ColumnRecords, WantedCells
+from map_reduce.readers.columns.text import choose_scanner, scan_text
+from map_reduce.readers.lines import Lines, PieceAt
+
+
+def read_columns(
+    lines: Lines, pieces: Iterable[PieceAt], first_line: int, wanted: WantedCells
+) -> Iterator[ColumnRecords] | None:
+    """Return what :meth:`RecordKind.read` would, with :class:`ScannedRows` for plain rows. Returns
+    None if such records have no columns that can be read by themselves."""
+    if lines.format.rows.kind == "table" and wanted.names:
+        from map_reduce.readers.columns.arrow import scan_table  # late: it needs pyarrow
+
+        return scan_table(lines, pieces, first_line, wanted)
+    scanner = choose_scanner(lines, wanted)
+    return None if scanner is None else scan_text(scanner, lines, pieces, first_line)

@@ -1,0 +1,111 @@
+"""Scans the record batches of Parquet and Arrow files for the wanted cells.
+
+pyarrow decodes the columns, and ``native/scan_arrow.c`` reads their buffers. Columns of other types
+than those named here, and rows with values that Python cannot represent, become dicts.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import types
+
+from map_reduce.readers.columns import cells
+from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.tables import ROWS_MAX, read_record_batches, to_dicts
+from map_reduce.util.native import compiled
+
+ADDABLE_DIGITS_MAX = 18
+"""Decimals with so few digits can be added in any order: ten billion of them have a sum that Python
+does not round."""
+
+PLACES_MAX = 38
+
+_INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1
+
+
+def scan_table(
+    lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells
+) -> Iterator[ColumnRecords]:
+    """Yield the rows of a table, of which the first has this number. Raises as its reader does."""
+    for batch, bytes_in in read_record_batches(lines, pieces):
+        has_all = {*wanted.names} <= {*batch.schema.names}
+        rows = batch.select(wanted.names) if has_all else batch
+        columns = _describe_columns(rows, wanted) if has_all and wanted.scans else None
+        start, unusual_rows = 0, 1 if columns else ROWS_MAX
+        while start < len(rows):
+            if columns:
+                assert compiled is not None
+                found, end = compiled.scan_arrow(columns, *wanted.roles, len(rows), start)
+                if end > start:
+                    yield range(number + start, number + end), ScannedRows(found), bytes_in
+                if end - start >= cells.PLAIN_ROWS_MIN:
+                    unusual_rows = 1
+                start = end
+            if (end := min(len(rows), start + unusual_rows)) > start:
+                dicts = to_dicts(lines, rows.slice(start, end - start), number + start)
+                yield range(number + start, number + end), dicts, bytes_in
+            start, unusual_rows = end, min(4 * unusual_rows, ROWS_MAX)
+        number += len(rows)
+
+
+def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:
+    """Return the wanted columns as the scanner takes them, or None if it cannot read one."""
+    descriptions = []
+    for index, name in enumerate(wanted.function.all):
+        field, column = batch.schema.field(name), batch.column(name)
+        is_number = wanted.function.is_number and index == len(wanted.function.fields)
+        kind = _find_kind(field.type, is_number)
+        if kind is None or b"ARROW:extension:name" in (field.metadata or {}):
+            return None
+        if kind == cells.TEXT and not _is_valid(column):
+            return None
+        least, most = _INT_MIN, _INT_MAX
+        if unit := cells.TIME_UNITS.get(kind):
+            least = (datetime.datetime.min - cells.EPOCH) // unit
+            most = (datetime.datetime.max - cells.EPOCH) // unit
+        buffers = [b"" if buffer is None else buffer for buffer in [*column.buffers(), None][:3]]
+        layout = _count_item_bytes(field.type), not types.is_unsigned_integer(field.type)
+        descriptions.append((kind, *layout, least, most, column.offset, *buffers))
+    return tuple(descriptions)
+
+
+def _find_kind(kind: Any, is_number: bool) -> int | None:
+    """Return the kind of cell for a type of Arrow, or None if there is none."""
+    if types.is_integer(kind):
+        return cells.INT
+    if types.is_float64(kind) or types.is_float32(kind):
+        return cells.FLOAT
+    if types.is_string(kind) or types.is_large_string(kind):
+        return cells.TEXT
+    if types.is_boolean(kind):
+        return cells.BOOL
+    if types.is_decimal(kind) and kind.byte_width <= 16 and 0 <= kind.scale <= PLACES_MAX:
+        if is_number and not kind.scale:
+            return cells.INT
+        is_addable = kind.precision <= ADDABLE_DIGITS_MAX
+        return (cells.ADDABLE_DECIMAL if is_addable else cells.LONG_DECIMAL) + int(kind.scale)
+    if is_number:
+        return None
+    if types.is_timestamp(kind) and kind.tz is None:
+        return cells.TIMESTAMPS.get(kind.unit)
+    return cells.DATE if types.is_date32(kind) else None
+
+
+def _count_item_bytes(kind: Any) -> int:
+    """Return the size of a number, or of the position of a text."""
+    if types.is_string(kind) or types.is_large_string(kind):
+        return 4 if types.is_string(kind) else 8
+    return max(1, int(kind.bit_width) // 8)
+
+
+def _is_valid(texts: Any) -> bool:
+    try:
+        texts.validate(full=True)
+    except pa.ArrowInvalid:  # bytes that are not UTF-8
+        return False
+    return True

@@ -1,0 +1,90 @@
+"""Defines which cells a task wants, and the form in which it gets them."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from map_reduce.maps import Fields
+from map_reduce.util.native_columns import CompiledCells
+
+FIELDS_MAX = 16
+"""How many cells of a row a scanner can pick."""
+
+PLAIN_ROWS_MIN = 1 << 6
+"""With fewer plain rows between two unusual ones, scanning them does not pay."""
+
+# The kinds of cells, as in native/cells.h. Those from DATE on are coded as ints.
+INT, FLOAT, TEXT, BOOL, DATE = 0, 1, 2, 4, 8
+TIMESTAMPS = {"s": 9, "ms": 10, "us": 11}
+LONG_DECIMAL, ADDABLE_DECIMAL = 32, 128  # plus the number of decimal places
+
+EPOCH = datetime.datetime(1970, 1, 1)
+TIME_UNITS = {
+    DATE: datetime.timedelta(days=1),
+    TIMESTAMPS["s"]: datetime.timedelta(seconds=1),
+    TIMESTAMPS["ms"]: datetime.timedelta(milliseconds=1),
+    TIMESTAMPS["us"]: datetime.timedelta(microseconds=1),
+}
+
+ColumnRecords = tuple[Sequence[int], Sequence[Any], int]
+"""Like ``NumberedRecords``, but the records can be :class:`ScannedRows`."""
+
+
+class WantedCells(NamedTuple):
+    """The cells that a task needs of each row.
+
+    Attributes:
+        function: the map function that picks them.
+        scans: whether plain rows can come as :class:`ScannedRows`. The other columns of Parquet and
+            Arrow are left out in any case, so that this does not change which rows are bad.
+    """
+
+    function: Fields
+    scans: bool
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The different names of the cells; () if one is given by its number."""
+        fields = self.function.all
+        return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
+
+    @property
+    def roles(self) -> tuple[int, bool]:
+        """For a scanner: how many cells make the key, and whether the value must be a number."""
+        return len(self.function.fields), self.function.is_number
+
+
+class ScannedRows(Sequence[Any]):
+    """Neighbouring rows of which only some cells were read: those from ``start`` up to ``end``.
+
+    They count as records, but are grouped all at once. So iterating gives none to a map function,
+    and an index gives a placeholder for messages.
+    """
+
+    def __init__(self, cells: CompiledCells, start: int = 0, end: int | None = None) -> None:
+        self.cells = cells
+        self.start = start
+        self.end = len(cells) if end is None else end
+
+    def __len__(self) -> int:
+        return self.end - self.start
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+    def __getitem__(self, index: Any) -> Any:
+        rows = range(self.start, self.end)[index]
+        return ScannedRows(self.cells, rows.start, rows.stop) if isinstance(rows, range) else "…"
+
+
+def decode_cell(kind: int, code: int) -> Any:
+    """Return the date, time or Decimal that an int stands for."""
+    if kind in TIME_UNITS:
+        time = EPOCH + code * TIME_UNITS[kind]
+        return time.date() if kind == DATE else time
+    from decimal import Decimal  # late: few jobs need it
+
+    places = kind - (ADDABLE_DECIMAL if kind >= ADDABLE_DECIMAL else LONG_DECIMAL)
+    return Decimal(f"{code}E-{places}")

@@ -1,0 +1,146 @@
+"""Scans lines with fields, CSV and JSON lines for the wanted cells.
+
+A scanner stops at a row that is not plain. The ordinary reader gets that row, and then the scanner
+goes on. While such rows are frequent, the ordinary reader gets more and more text at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import NamedTuple
+
+from map_reduce.readers.columns.cells import (
+    PLAIN_ROWS_MIN,
+    ColumnRecords,
+    ScannedRows,
+    WantedCells,
+)
+from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.record_kind import NumberedRecords
+from map_reduce.util.native import compiled, count_line_ends
+from map_reduce.util.native_columns import Scanned
+
+UNUSUAL_BYTES_MAX = 1 << 20
+"""The most text that the ordinary reader gets at a time, unless a row is longer."""
+
+
+def _end_of_line(data: bytes, start: int, size: int) -> int:
+    return data.find(b"\n", start + size) + 1 or len(data)
+
+
+class TextScanner(NamedTuple):
+    """The ways to read one text.
+
+    Attributes:
+        scan: takes the plain rows in some bytes, from a position on.
+        read: the ordinary reader, for pieces and the number of their first line.
+        find_end: returns the end of a row that is more than a number of bytes after a position.
+    """
+
+    scan: Callable[[bytes, int], Scanned]
+    read: Callable[[Iterable[PieceAt], int], Iterator[NumberedRecords]]
+    find_end: Callable[[bytes, int, int], int] = _end_of_line
+
+
+def choose_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
+    """Return the scanner for a text, or None if there is none for its format or these fields."""
+    if not (wanted.scans and lines.is_plain):
+        return None
+    assert compiled is not None
+    kind, read = lines.format.rows.kind, partial(get_record_kind(lines.format).read, lines)
+    fields, positions = wanted.function.all, _find_positions(wanted)
+    if kind == "csv":
+        return _choose_csv_scanner(lines, wanted)
+    if kind in ("json", "items") and wanted.names:
+        names = tuple(map(_encode, fields))
+        return TextScanner(partial(compiled.scan_json, names, *wanted.roles), read)
+    if not kind and positions:
+        separator = _encode(wanted.function.separator or "")
+        return TextScanner(partial(compiled.scan_lines, positions, *wanted.roles, separator), read)
+    return None
+
+
+def _encode(text: str) -> bytes:
+    """Return the UTF-8 of a text. With half a character, it equals no part of a valid text."""
+    return text.encode("utf-8", "surrogatepass")
+
+
+def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
+    """Return the fields as indexes of a list; () if one is given by its name."""
+    fields = wanted.function.all
+    if not all(type(field) is int for field in fields):
+        return ()
+    return tuple(field - 1 if field > 0 else field for field in fields)
+
+
+def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
+    from map_reduce.readers.csv_quotes import QuotedFields  # both late: few jobs read CSV
+    from map_reduce.readers.csv_rows import CsvReader
+
+    assert compiled is not None
+    rows, positions = lines.format.rows, _find_positions(wanted)
+    if rows.named:
+        places = {name: at for at, name in enumerate(rows.columns)}
+        has_all = wanted.names and places.keys() >= {*wanted.names}
+        positions = tuple(places[name] for name in wanted.function.all) if has_all else ()
+    separator = rows.separator or ","
+    skips_spaces = len(separator) > 1
+    is_usual = separator.isascii() and separator[0] not in '"\r\n\0' + " " * skips_spaces
+    if not (positions and is_usual):
+        return None
+    dialect = separator[0].encode(), rows.quoted, skips_spaces, len(rows.columns)
+    headers = tuple(tuple(map(_encode, names)) for names in (rows.columns, rows.header))
+    scan_csv = partial(compiled.scan_csv, positions, *wanted.roles, *dialect, headers)
+    reader, quotes = CsvReader(lines), QuotedFields(lines.format)
+
+    def scan(data: bytes, start: int) -> Scanned:
+        cells, end = scan_csv(data, start)
+        if end > start:
+            reader.note_rows()
+        return cells, end
+
+    def find_end(data: bytes, start: int, size: int) -> int:
+        while (end := _end_of_line(data, start, size)) < len(data) and rows.quoted:
+            if cut := quotes.last_row_end(data[start:end], False)[0]:
+                return start + cut
+            size = 2 * (end - start)
+        return end
+
+    return TextScanner(scan, reader.read, find_end)
+
+
+def scan_text(
+    scanner: TextScanner, lines: Lines, pieces: Iterable[PieceAt], number: int
+) -> Iterator[ColumnRecords]:
+    """Yield the records of a text whose first line has this number. Raises as its reader does."""
+    before = unusual_bytes = 0
+    for data, bytes_in in get_record_kind(lines.format).whole(lines, pieces):
+        start, is_valid = 0, _is_utf8(data)
+        while start < len(data):
+            if is_valid:
+                cells, end = scanner.scan(data, start)
+                if count := len(cells):
+                    lines.skip_bytes(memoryview(data)[start:end])
+                    read = before + (bytes_in - before) * end // len(data)
+                    yield range(number, number + count), ScannedRows(cells), read
+                    start, number = end, number + count
+                if count >= PLAIN_ROWS_MIN:
+                    unusual_bytes = 0
+                if start == len(data):
+                    break
+            end = scanner.find_end(data, start, unusual_bytes) if is_valid else len(data)
+            read = before + (bytes_in - before) * end // len(data)
+            for numbers, records, _ in scanner.read([(data[start:end], read)], number):
+                yield numbers, records, read
+            unusual_bytes = min(4 * max(unusual_bytes, end - start), UNUSUAL_BYTES_MAX)
+            start, number = end, number + count_line_ends(data, start, end)
+        before = bytes_in
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        return data.isascii() or bool(data.decode())
+    except UnicodeDecodeError:
+        return False

@@ -1,0 +1,59 @@
+"""Combines the values of many keys at once, while they are still cells of the compiled part.
+
+For each key, the cells become a few values or partial results, for which the reducer gives the same
+as for all of them. Unusual values are passed on as they are, so the reducer's own rules and errors
+apply to them.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from map_reduce.reducers import dicts, ready_made
+from map_reduce.reducers.ready_made import Reducer
+from map_reduce.util.native_columns import CompiledGroups
+
+
+def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[list[Any]]:
+    """Return what can replace the values of each key, for a reducer that combines."""
+    match reducer:
+        case ready_made._Sum():
+            return list(map(_to_addends, groups.totals()))
+        case ready_made._Mean():
+            return list(map(_to_counted_total, groups.totals(), groups.counts()))
+        case ready_made._Count():
+            return [[ready_made._CountPart(count)] for count in groups.counts()]
+        case ready_made._Extreme():
+            return groups.best(1, reducer.name == "max")
+        case ready_made._Top(key=None):
+            return groups.best(min(reducer.k, sys.maxsize), reducer.name == "top")
+        case ready_made._First() | ready_made._Last():
+            return [[value] for value in groups.ends(reducer.name == "last")]
+        case ready_made._Distinct():
+            return [[ready_made._DistinctPart(values)] for values in groups.distinct()]
+        case dicts._DictReducer():
+            shares = [_combine(part, keys, groups) for part in reducer.parts.values()]
+            return [[dicts._DictPart(parts)] for parts in zip(*shares, strict=True)]
+    return groups.values()
+
+
+def _combine(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[Any]:
+    """Return one value or partial result for each key."""
+    return [
+        values[0] if len(values) == 1 else reducer.combine(key, values)
+        for key, values in zip(keys, condense(reducer, keys, groups), strict=True)
+    ]
+
+
+def _to_addends(total: Any) -> list[Any]:
+    if type(total) is not tuple:
+        return total if type(total) is list else [total]
+    _, exact, floats, others = total
+    return [*([exact] if exact else []), *(floats or ()), *others]
+
+
+def _to_counted_total(total: Any, count: int) -> list[Any]:
+    if type(total) is list:
+        return total
+    return [ready_made._TotalPart(total if type(total) is tuple else (count, total, None, ()))]
