@@ -8,6 +8,7 @@ from setuptools import Extension, setup
 
 PARTS = (
     *("allocator", "collect", "dicts", "lines", "lists", "lookup", "maps", "pairs", "pickles"),
+    *("dates", "keys", "text_cache", "values"),
     *("support", "table", "table_type"),
 )
 
@@ -16,7 +17,7 @@ setup(
         Extension(
             "map_reduce._kernel",
             [f"native/{name}.c" for name in ("kernel", *PARTS)],
-            depends=[f"native/{name}.h" for name in PARTS],
+            depends=[f"native/{name}.h" for name in ("opcodes", *PARTS)],
             # Without -O3, counting line ends is not vectorised.
             extra_compile_args=["-O3", "-fvisibility=hidden"],
             optional=True,

@@ -1,31 +1,7 @@
 /* See collect.h. */
 
 #include "collect.h"
-
-/* Whether a key needs no normalising (execution/shuffle/keys.py): hashing it cannot fail, and equal keys are equal
- * in every process. */
-static int
-is_plain(PyObject *key)
-{
-    return PyUnicode_CheckExact(key) || PyLong_CheckExact(key) || PyBytes_CheckExact(key);
-}
-
-static int
-is_plain_key(PyObject *key)
-{
-    if (is_plain(key)) {
-        return 1;
-    }
-    if (!PyTuple_CheckExact(key)) {
-        return 0;
-    }
-    for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(key); at++) {
-        if (!is_plain(PyTuple_GET_ITEM(key, at))) {
-            return 0;
-        }
-    }
-    return 1;
-}
+#include "keys.h"
 
 static int
 is_plain_pair(PyObject *pair)

@@ -1,7 +1,7 @@
 /* See dicts.h. */
 
 #include "dicts.h"
-#include "lines.h"
+#include "keys.h"
 #ifdef __linux__
 #include <sys/mman.h>
 #include <unistd.h>
@@ -20,7 +20,7 @@ typedef struct {
 static void
 fetch_place(PyObject *dict, PyObject *key)
 {
-    if (PyUnicode_CheckExact(key) || PyLong_CheckExact(key)) { /* their hashes are cheap or kept, and cannot fail */
+    if (PyUnicode_CheckExact(key) || is_plain_key(key)) { /* their hashes are cheap or kept, and cannot fail */
         const DictTable *table = (const DictTable *)((PyDictObject *)dict)->ma_keys;
         size_t place = (size_t)PyObject_Hash(key) & (((size_t)1 << table->log2_places) - 1);
         __builtin_prefetch(table->places + (place << (table->log2_bytes - table->log2_places)), 1);
@@ -94,16 +94,14 @@ set_all(PyObject *dict, PyObject *const *keys, PyObject *const *values, Py_ssize
     return 1;
 }
 
-/* The next group of str keys with their ints. -1: an exception. */
+/* The next group of keys with their ints. -1: an exception. */
 static int
-take_group(PyObject *dict, Lists *lists)
+take_group(PyObject *dict, Lists *lists, TextCache *texts)
 {
     PyObject *keys[GROUP], *values[GROUP];
     int count = 0, taken = 1;
     for (; taken > 0 && count < GROUP && lists->count; count++, lists->count--) {
-        size_t bytes;
-        const char *text = next_key(lists, &bytes);
-        keys[count] = text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
+        keys[count] = read_item(&lists->key, texts);
         values[count] = keys[count] == NULL ? NULL : PyLong_FromLongLong(next_value(lists));
         taken = values[count] == NULL ? -1 : 1;
     }
@@ -117,7 +115,7 @@ take_group(PyObject *dict, Lists *lists)
     return taken;
 }
 
-/* Insert keys and values of any other type; returns as take_pickle. */
+/* Insert keys with values of any other type; returns as take_pickle. */
 static int
 take_objects(PyObject *dict, const char **data, const char *end)
 {
@@ -138,7 +136,7 @@ take_objects(PyObject *dict, const char **data, const char *end)
 }
 
 int
-take_pickle(PyObject *dict, const char **data, const char *end)
+take_pickle(PyObject *dict, const char **data, const char *end, TextCache *texts)
 {
     Lists lists;
     int taken = 1;
@@ -146,7 +144,7 @@ take_pickle(PyObject *dict, const char **data, const char *end)
     if (has_lists(*data, end, 0, &lists)) {
         *data = lists.end;
         while (taken > 0 && lists.count) {
-            taken = take_group(dict, &lists);
+            taken = take_group(dict, &lists, texts);
         }
     }
     else {

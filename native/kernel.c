@@ -10,6 +10,7 @@
 
 #include "allocator.h"
 #include "collect.h"
+#include "dates.h"
 #include "lines.h"
 #include "lists.h"
 #include "lookup.h"
@@ -24,6 +25,7 @@ static int
 init_module(PyObject *module)
 {
     int failed = PyModule_AddIntConstant(module, "VERSION", VERSION) < 0;
+    failed = failed || init_dates() < 0;
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;

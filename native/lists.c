@@ -2,7 +2,7 @@
 
 #include "lists.h"
 #include "dicts.h"
-#include "pickles.h"
+#include "values.h"
 
 static PyObject *
 joined(PyObject *Py_UNUSED(module), PyObject *lists)
@@ -196,6 +196,7 @@ take_results(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t narg
         return NULL;
     }
     const char *first = data.buf, *end = first + data.len, *at = first + start;
+    TextCache texts = new_text_cache((size_t)data.len);
     int taken = 1;
     if (start < 0 || start > data.len) {
         PyErr_SetString(PyExc_ValueError, "the start is not within the data");
@@ -203,8 +204,9 @@ take_results(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t narg
     }
     while (taken > 0) {
         start = at - first;
-        taken = PyErr_CheckSignals() < 0 ? -1 : take_pickle(args[0], &at, end);
+        taken = PyErr_CheckSignals() < 0 ? -1 : take_pickle(args[0], &at, end, &texts);
     }
+    clear_text_cache(&texts);
     PyBuffer_Release(&data);
     return taken < 0 ? NULL : PyLong_FromSsize_t(start);
 }

@@ -1,7 +1,8 @@
 /* See pairs.h. */
 
 #include "pairs.h"
-#include "lines.h"
+#include "keys.h"
+#include "values.h"
 
 typedef struct {
     uint64_t first;
@@ -14,18 +15,6 @@ typedef struct {
 #define BUFFER_BITS 40
 #define VALUES_MAX ((uint64_t)1 << (64 - BUFFER_BITS))
 
-/* Recent values, or parts of values, that are also referenced elsewhere. Only a few of those that can be large are
- * remembered, because this keeps them alive. */
-#define KNOWN 256
-#define KNOWN_LARGE 8
-#define LARGE_TEXT (1 << 14)
-
-/* Shorter objects can be written again and again. */
-#define LONG_BYTES 32
-
-/* The limit for objects that are written again, besides an eighth of all. */
-#define KNOWN_BYTES_MAX ((size_t)1 << 16)
-
 typedef struct {
     PyObject_HEAD
     Entry *entries, *spare; /* both are filled from the beginning, so that their use of memory can be measured */
@@ -36,10 +25,13 @@ typedef struct {
     const char **buffers;   /* where all these begin */
     size_t buffer_room;
     int kind;               /* of the keys; NO_ITEM: there was none yet */
-    PyObject *known[KNOWN];
-    size_t known_bytes;     /* the bytes that repeated texts have taken up */
+    int is_unordered;       /* keys need not come in Python's order, so they can be OTHERS */
+    NumberTypes number_types;
+    Repeats repeats;
+    TextCache texts;        /* of groups() */
+    size_t taken_values, nested_bytes; /* in segments: all values, and the size of the tuples, lists and dicts */
     size_t held_bytes;
-    int is_waiting;         /* the last add() has stopped at a list that is referenced elsewhere */
+    int is_waiting;         /* the last add() has stopped at a list or dict that is referenced elsewhere */
 } Pairs;
 
 static const char *
@@ -100,17 +92,23 @@ add_entry(Pairs *pairs, uint64_t key, uint64_t values)
     return 1;
 }
 
-static size_t
-made_bytes(const Pairs *pairs)
-{
-    return (size_t)(pairs->made.to - PyBytes_AS_STRING(pairs->made.bytes));
-}
-
 static void
 update_tracked_bytes(Pairs *pairs)
 {
-    size_t made = pairs->made.bytes == NULL ? 0 : made_bytes(pairs);
+    size_t made = pairs->made.bytes == NULL ? 0 : written_bytes(&pairs->made);
     track_bytes(&pairs->held_bytes, made + 2 * pairs->count * sizeof(Entry));
+}
+
+/* The bytes by which a key that is no int is sorted: the characters of a text, or else the whole item. */
+static inline const char *
+text_of_key(const Pairs *pairs, const Entry *entry, size_t *bytes)
+{
+    const char *item = item_of(pairs, entry->key);
+    if (pairs->kind == TEXTS) {
+        return text_of_item(item, bytes);
+    }
+    *bytes = bytes_of_item(item);
+    return item;
 }
 
 /* The 7 bytes of a text that begin there, and how many there are: 8 for more. */
@@ -132,13 +130,13 @@ first_of_text(const char *text, size_t bytes, size_t from)
 }
 
 static uint64_t
-first_of_key(const char *key, int kind)
+first_of_key(const Pairs *pairs, const Entry *entry)
 {
-    if (kind == INTS) {
-        return (uint64_t)int_of_item(key) ^ (uint64_t)1 << 63;
+    if (pairs->kind == INTS) {
+        return (uint64_t)int_of_item(item_of(pairs, entry->key)) ^ (uint64_t)1 << 63;
     }
     size_t bytes;
-    const char *text = text_of_item(key, &bytes);
+    const char *text = text_of_key(pairs, entry, &bytes);
     return first_of_text(text, bytes, 0);
 }
 
@@ -195,10 +193,10 @@ static size_t
 common_prefix_bytes(const Pairs *pairs, const Entry *entries, size_t count, size_t from)
 {
     size_t bytes, common = SIZE_MAX;
-    const char *text = text_of_item(item_of(pairs, entries[0].key), &bytes);
+    const char *text = text_of_key(pairs, &entries[0], &bytes);
     for (size_t at = 1; at < count; at++) {
         size_t others;
-        const char *other = text_of_item(item_of(pairs, entries[at].key), &others);
+        const char *other = text_of_key(pairs, &entries[at], &others);
         if (others == bytes && !memcmp(text + from, other + from, bytes - from)) {
             continue;
         }
@@ -235,7 +233,7 @@ sort_texts(const Pairs *pairs, Entry *entries, Entry *spare, size_t count, size_
             }
             for (size_t at = start; at < end; at++) {
                 size_t bytes;
-                const char *text = text_of_item(item_of(pairs, entries[at].key), &bytes);
+                const char *text = text_of_key(pairs, &entries[at], &bytes);
                 entries[at].first = first_of_text(text, bytes, common);
             }
             size_t group = start, group_count = end - start, group_from = common;
@@ -256,9 +254,9 @@ sort_by_keys(Pairs *pairs)
 {
     pairs->group_count = 0;
     for (size_t at = 0; at < pairs->count; at++) {
-        pairs->entries[at].first = first_of_key(item_of(pairs, pairs->entries[at].key), pairs->kind);
+        pairs->entries[at].first = first_of_key(pairs, &pairs->entries[at]);
     }
-    if (pairs->kind == TEXTS) {
+    if (pairs->kind != INTS) {
         sort_texts(pairs, pairs->entries, pairs->spare, pairs->count, 0);
     }
     else {
@@ -266,111 +264,11 @@ sort_by_keys(Pairs *pairs)
     }
 }
 
-/* Python's hash of a key; -1: an exception. */
-static Py_hash_t
-hash_of_key(const char *key, int kind)
-{
-    if (kind == TEXTS) {
-        size_t bytes;
-        const char *text = text_of_item(key, &bytes);
-        if (bytes && is_ascii(text, (Py_ssize_t)bytes)) {
-            return PyHash_GetFuncDef()->hash(text, (Py_ssize_t)bytes);
-        }
-    }
-    PyObject *value = value_of_item(key);
-    Py_hash_t hash = value == NULL ? -1 : PyObject_Hash(value);
-    Py_XDECREF(value);
-    return hash;
-}
-
-/* Whether the object was a value, or in one, lately. */
 static int
-is_repeated(Pairs *pairs, PyObject *value)
+accepts_kind(const Pairs *pairs, int kind)
 {
-    if (Py_REFCNT(value) < 2) {
-        return 0; /* it has no other reference, so it cannot be a repetition */
-    }
-    int is_large = 1;
-    if (PyUnicode_CheckExact(value) || PyBytes_CheckExact(value)) {
-        Py_ssize_t length = PyUnicode_CheckExact(value) ? PyUnicode_GET_LENGTH(value) : PyBytes_GET_SIZE(value);
-        if (length < LONG_BYTES) {
-            return 0;
-        }
-        is_large = length > LARGE_TEXT;
-    }
-    else if (!PyTuple_CheckExact(value) && !PyList_CheckExact(value)) {
-        return 0;
-    }
-    PyObject **known = &pairs->known[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
-    if (*known == value) {
-        return 1;
-    }
-    Py_XSETREF(*known, Py_NewRef(value));
-    return 0;
-}
-
-static int write_value(Pairs *pairs, PyObject *value, int depth);
-
-/* As write_value(). */
-static int
-write_sequence(Pairs *pairs, PyObject *value, int depth)
-{
-    OutBuffer *made = &pairs->made;
-    if (depth == DEPTH_MAX) {
-        return 0;
-    }
-    if (make_room(made, 2) < 0) {
-        return -1;
-    }
-    made->to = put_begin_of(made->to, value);
-    for (Py_ssize_t at = 0; at < PySequence_Fast_GET_SIZE(value); at++) {
-        int written = write_value(pairs, PySequence_Fast_GET_ITEM(value, at), depth + 1);
-        if (written <= 0) {
-            return written;
-        }
-    }
-    if (make_room(made, 1) < 0) {
-        return -1;
-    }
-    made->to = put_end_of(made->to, value);
-    return 1;
-}
-
-/* 1: it is written; 0: it is not plain, or one of a few objects that are most of the values, which pickle writes
- * once; some of it may be written; -1: an exception. */
-static int
-write_value(Pairs *pairs, PyObject *value, int depth)
-{
-    int again = is_repeated(pairs, value);
-    size_t before = made_bytes(pairs), known_before = pairs->known_bytes;
-    int is_sequence = PyTuple_CheckExact(value) || PyList_CheckExact(value);
-    int written = is_sequence ? write_sequence(pairs, value, depth) : write_item(&pairs->made, value);
-    if (written > 0 && again && made_bytes(pairs) - before >= LONG_BYTES) {
-        pairs->known_bytes = known_before + made_bytes(pairs) - before; /* what is in it counts once */
-        return pairs->known_bytes <= KNOWN_BYTES_MAX + made_bytes(pairs) / 8;
-    }
-    return written;
-}
-
-/* Whether the value has a list that can be reached in another way than through the value's one reference.
- * ``is_shared``: an object that contains the value can be. */
-static int
-has_shared_list(PyObject *value, int is_shared, int depth)
-{
-    int is_list = PyList_CheckExact(value);
-    if (depth > DEPTH_MAX || (!is_list && !PyTuple_CheckExact(value))) {
-        return 0;
-    }
-    is_shared = is_shared || Py_REFCNT(value) > 1;
-    if (is_list && is_shared) {
-        return 1;
-    }
-    for (Py_ssize_t at = 0; at < PySequence_Fast_GET_SIZE(value); at++) {
-        if (has_shared_list(PySequence_Fast_GET_ITEM(value, at), is_shared, depth + 1)) {
-            return 1;
-        }
-    }
-    return 0;
+    int is_possible = kind == OTHERS ? pairs->is_unordered : kind != NO_ITEM;
+    return is_possible && (pairs->kind == NO_ITEM || pairs->kind == kind);
 }
 
 /* 1: it is taken; 0: it is not plain, or has to wait, and nothing was done; -1: an exception. */
@@ -381,20 +279,20 @@ add_pair(Pairs *pairs, PyObject *pair, int is_final)
         return 0;
     }
     PyObject *key = PyTuple_GET_ITEM(pair, 0), *value = PyTuple_GET_ITEM(pair, 1);
-    int kind = PyUnicode_CheckExact(key) ? TEXTS : PyLong_CheckExact(key) ? INTS : NO_ITEM;
-    if (kind == NO_ITEM || (pairs->kind != NO_ITEM && pairs->kind != kind)) {
+    int kind = PyUnicode_CheckExact(key) ? TEXTS : PyLong_CheckExact(key) ? INTS : OTHERS;
+    if (!accepts_kind(pairs, kind)) {
         return 0;
     }
-    if (!is_final && has_shared_list(value, Py_REFCNT(pair) > 1, 0)) {
+    if (!is_final && has_shared_mutable(value, Py_REFCNT(pair) > 1)) {
         pairs->is_waiting = 1;
         return 0;
     }
     OutBuffer *made = &pairs->made;
     uint64_t of_key = (uint64_t)(made->to - PyBytes_AS_STRING(made->bytes)), of_value = of_key;
-    int written = write_item(made, key);
+    int written = kind == OTHERS ? write_key(made, key, &pairs->number_types) : write_item(made, key);
     if (written > 0) {
         of_value = (uint64_t)(made->to - PyBytes_AS_STRING(made->bytes));
-        written = write_value(pairs, value, 0);
+        written = write_value(made, value, &pairs->repeats);
     }
     if (written > 0) {
         written = add_entry(pairs, of_key, of_value);
@@ -458,21 +356,6 @@ pairs_is_waiting(Pairs *pairs, PyObject *Py_UNUSED(nothing))
     return PyBool_FromLong(pairs->is_waiting);
 }
 
-/* Whether the value contains no list. A list that several values share must still be shared after unpickling. */
-static int
-is_without_lists(PyObject *value, int depth)
-{
-    if (!PyTuple_CheckExact(value)) {
-        return !PyList_CheckExact(value);
-    }
-    for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(value); at++) {
-        if (depth == DEPTH_MAX || !is_without_lists(PyTuple_GET_ITEM(value, at), depth + 1)) {
-            return 0;
-        }
-    }
-    return 1;
-}
-
 static PyObject *
 pairs_dumped(Pairs *pairs, PyObject *arg)
 {
@@ -487,7 +370,7 @@ pairs_dumped(Pairs *pairs, PyObject *arg)
     int written = 1;
     for (Py_ssize_t at = 0; written > 0 && at < PyList_GET_SIZE(arg); at++) {
         PyObject *value = PyList_GET_ITEM(arg, at);
-        written = is_without_lists(value, 0) ? write_value(pairs, value, 0) : 0;
+        written = has_shared_mutable(value, 1) ? 0 : write_value(made, value, &pairs->repeats);
     }
     if (written > 0) {
         written = make_room(made, 2);
@@ -538,11 +421,14 @@ take_lists(Pairs *pairs, const char *start, const char *end)
         return 0;
     }
     int kind = item_at(at, end, &bytes);
-    if ((kind != TEXTS && kind != INTS) || (pairs->kind != NO_ITEM && pairs->kind != kind)) {
+    if (!accepts_kind(pairs, kind)) {
         return 0;
     }
     pairs->kind = kind;
     while (item_at(at, end, &bytes) == kind) {
+        if (kind == OTHERS && !accept_key(at, &pairs->number_types)) {
+            return 0;
+        }
         if (add_entry(pairs, first + (uint64_t)(at - start), 0) < 0) {
             return -1;
         }
@@ -565,10 +451,11 @@ take_lists(Pairs *pairs, const char *start, const char *end)
             return 0;
         }
         pairs->entries[number].values = (left - 1) << BUFFER_BITS | (uint64_t)(at - start);
-        for (; left; left--) {
+        for (pairs->taken_values += left; left; left--) {
             if (item_at(at, end, &bytes) == NO_ITEM) {
                 return 0;
             }
+            pairs->nested_bytes += is_container_item(at) ? bytes : 0;
             at += bytes;
         }
     }
@@ -625,7 +512,7 @@ pairs_deal(Pairs *pairs, PyObject *args)
     }
     pairs->group_count = 0;
     for (size_t at = 0; at < pairs->count; at++) {
-        Py_hash_t hash = hash_of_key(item_of(pairs, pairs->entries[at].key), pairs->kind);
+        Py_hash_t hash = hash_of_item(item_of(pairs, pairs->entries[at].key));
         if (hash == -1) {
             return NULL;
         }
@@ -721,6 +608,12 @@ pairs_item_bytes(Pairs *pairs, PyObject *Py_UNUSED(none))
     return PyLong_FromSsize_t(made->bytes == NULL ? 0 : made->to - PyBytes_AS_STRING(made->bytes));
 }
 
+static PyObject *
+pairs_mean_nested_bytes(Pairs *pairs, PyObject *Py_UNUSED(none))
+{
+    return PyLong_FromSize_t(pairs->taken_values ? pairs->nested_bytes / pairs->taken_values : 0);
+}
+
 static int
 have_equal_keys(const Pairs *pairs, const Entry *one, const Entry *other)
 {
@@ -760,11 +653,13 @@ pairs_group(Pairs *pairs, PyObject *in_order)
         PyMem_RawFree(spare);
     }
     pairs->group_count = count;
+    clear_text_cache(&pairs->texts);
+    pairs->texts = new_text_cache(pairs->count * sizeof(Entry));
     return Py_BuildValue("nn", (Py_ssize_t)count, (Py_ssize_t)most);
 }
 
 static PyObject *
-values_of(const Pairs *pairs, const Entry *group)
+values_of(Pairs *pairs, const Entry *group)
 {
     PyObject *values = PyList_New((Py_ssize_t)group->values);
     const Entry *entry = &pairs->entries[group->key];
@@ -778,11 +673,8 @@ values_of(const Pairs *pairs, const Entry *group)
             left = value_count_of(entry);
             item = first_value_of(pairs, entry++);
         }
-        else {
-            item += bytes_of_item(item);
-        }
         left--;
-        PyObject *value = value_of_item(item);
+        PyObject *value = read_item(&item, &pairs->texts);
         if (value == NULL) {
             Py_CLEAR(values);
             break;
@@ -819,7 +711,8 @@ pairs_groups(Pairs *pairs, PyObject *args)
         if (at + PREFETCH_DISTANCE < count) {
             look_ahead(pairs, groups[at + PREFETCH_DISTANCE].key);
         }
-        PyObject *key = value_of_item(item_of(pairs, pairs->entries[group->key].key));
+        const char *item = item_of(pairs, pairs->entries[group->key].key);
+        PyObject *key = read_item(&item, &pairs->texts);
         PyObject *values = key == NULL ? NULL : values_of(pairs, group);
         failed = key == NULL || values == NULL;
         PyList_SET_ITEM(keys, at, key);
@@ -839,13 +732,14 @@ forget(Pairs *pairs)
     PyMem_RawFree(pairs->buffers);
     pairs->entries = pairs->spare = NULL;
     pairs->buffers = NULL;
-    pairs->count = pairs->room = pairs->buffer_room = pairs->group_count = pairs->known_bytes = 0;
+    pairs->count = pairs->room = pairs->buffer_room = pairs->group_count = 0;
+    pairs->taken_values = pairs->nested_bytes = 0;
     pairs->kind = NO_ITEM;
     Py_CLEAR(pairs->made.bytes);
     Py_CLEAR(pairs->segments);
-    for (size_t at = 0; at < KNOWN; at++) {
-        Py_CLEAR(pairs->known[at]);
-    }
+    pairs->number_types = (NumberTypes){{0}};
+    clear_repeats(&pairs->repeats);
+    clear_text_cache(&pairs->texts);
     update_tracked_bytes(pairs);
 }
 
@@ -859,7 +753,12 @@ pairs_clear(Pairs *pairs, PyObject *Py_UNUSED(none))
 static PyObject *
 pairs_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
 {
-    return PyArg_ParseTuple(args, "") ? type->tp_alloc(type, 0) : NULL;
+    int sorts = 1;
+    Pairs *pairs = PyArg_ParseTuple(args, "|p", &sorts) ? (Pairs *)type->tp_alloc(type, 0) : NULL;
+    if (pairs != NULL) {
+        pairs->is_unordered = !sorts;
+    }
+    return (PyObject *)pairs;
 }
 
 static void
@@ -889,6 +788,7 @@ static PyMethodDef methods[] = {
     METHOD(deal, METH_VARARGS),
     METHOD(pickled, METH_VARARGS),
     METHOD(item_bytes, METH_NOARGS),
+    METHOD(mean_nested_bytes, METH_NOARGS),
     METHOD(group, METH_O),
     METHOD(groups, METH_VARARGS),
     METHOD(clear, METH_NOARGS),

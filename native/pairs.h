@@ -14,9 +14,10 @@
  *   order of UTF-8 is that of characters, so this is the order of Python's strs.
  * - If partitions depend on hashes, ``first`` is the partition. In both cases equal pairs keep their order.
  * - pickled() copies items into segments. groups() creates the objects of some keys and their values for reduce.
- * - Keys must be all str, or all ints of 64 bits, and values must have items. At the first other pair, the
+ * - Keys must be all str, or all ints of 64 bits. If their order does not matter, they can also be all other keys
+ *   of keys.h, which are sorted by their items. Values must have items. At the first other pair, the
  *   Python code continues with lists. It also does if many pairs share a long text, which pickle writes once.
- * - map can fill a list after it has given it. So add() stops at a list that is also referenced elsewhere. The
+ * - map can fill a list after it has given it. So add() stops at a list or dict that is referenced elsewhere. The
  *   Python code tries again later, and calls add_final() when map has ended.
  */
 

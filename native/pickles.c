@@ -1,15 +1,8 @@
 /* See pickles.h. */
 
 #include "pickles.h"
+#include "dates.h"
 #include "lines.h"
-
-enum {
-    PROTO = 0x80, FRAME = 0x95, EMPTY_LIST = ']', MARK = '(', APPENDS = 'e', STOP = '.',
-    EMPTY_TUPLE = ')', TUPLE1 = 0x85, TUPLE2 = 0x86, TUPLE3 = 0x87, TUPLE = 't',
-    SHORT_TEXT = 0x8c, TEXT = 'X', SHORT_BYTES = 'C', BYTES = 'B',
-    INT1 = 'K', INT2 = 'M', INT4 = 'J', LONG = 0x8a, FLOAT = 'G',
-    NONE = 'N', TRUE = 0x88, FALSE = 0x89,
-};
 
 static uint64_t
 number_at(const char *at, int bytes)
@@ -21,30 +14,29 @@ number_at(const char *at, int bytes)
     return number;
 }
 
-/* Where the items of a tuple or list begin. */
+/* Where the items of a tuple, list or dict begin. */
 static const char *
 first_within(const char *item)
 {
-    return item + (*item == EMPTY_LIST ? 2 : 1);
+    return item + (*item == MARK ? 1 : 2);
 }
 
 static int
 is_end_within(const char *at)
 {
-    return *at == APPENDS || *at == TUPLE;
+    return *at == APPENDS || *at == TUPLE || *at == SETITEMS;
 }
 
-size_t
-bytes_of_item(const char *item)
+/* The length of an item that is no container. */
+static inline size_t
+bytes_of_scalar(const char *item)
 {
-    const char *at;
+    if ((unsigned char)*item == SHORT_TEXT) { /* the most common one */
+        return 2 + (size_t)(unsigned char)item[1];
+    }
     switch ((unsigned char)*item) {
-    case MARK:
-    case EMPTY_LIST:
-        for (at = first_within(item); !is_end_within(at); at += bytes_of_item(at)) {
-        }
-        return (size_t)(at + 1 - item);
-    case SHORT_TEXT:
+    case DATE_OPCODE:
+        return bytes_of_date(item);
     case SHORT_BYTES:
         return 2 + (size_t)(unsigned char)item[1];
     case TEXT:
@@ -65,33 +57,22 @@ bytes_of_item(const char *item)
     }
 }
 
-/* The length of a tuple or list; 0 if it is none, or incomplete. */
-static size_t
-bytes_of_nested(const char *item, const char *end, int depth)
+size_t
+bytes_of_item(const char *item)
 {
-    int is_list = *item == EMPTY_LIST;
-    if (depth == DEPTH_MAX || end - item < 3 || (is_list && item[1] != MARK)) {
-        return 0;
+    if (!is_container_item(item)) {
+        return bytes_of_scalar(item);
     }
     const char *at = first_within(item);
-    while (at < end && !is_end_within(at)) {
-        size_t bytes = 0;
-        if (*at == MARK || *at == EMPTY_LIST) {
-            bytes = bytes_of_nested(at, end, depth + 1);
-        }
-        else if (item_at(at, end, &bytes) == NO_ITEM) {
-            return 0;
-        }
-        if (bytes == 0) {
-            return 0;
-        }
-        at += bytes;
+    while (!is_end_within(at)) {
+        at += is_container_item(at) ? bytes_of_item(at) : bytes_of_scalar(at);
     }
-    return at < end && *at == (is_list ? APPENDS : TUPLE) ? (size_t)(at + 1 - item) : 0;
+    return (size_t)(at + 1 - item);
 }
 
-int
-item_at(const char *at, const char *end, size_t *bytes)
+/* As item_at(), for items that are no containers. */
+static inline int
+scalar_at(const char *at, const char *end, size_t *bytes)
 {
     size_t left = (size_t)(end - at);
     if (left < 2) {
@@ -99,10 +80,9 @@ item_at(const char *at, const char *end, size_t *bytes)
     }
     int kind;
     switch ((unsigned char)*at) {
-    case MARK:
-    case EMPTY_LIST:
-        *bytes = bytes_of_nested(at, end, 0);
-        return *bytes ? OTHERS : NO_ITEM;
+    case DATE_OPCODE:
+        kind = has_date(at, end) ? OTHERS : NO_ITEM;
+        break;
     case TEXT:
         kind = left < 5 ? NO_ITEM : TEXTS;
         break;
@@ -130,18 +110,58 @@ item_at(const char *at, const char *end, size_t *bytes)
     default:
         kind = NO_ITEM;
     }
-    if (kind == NO_ITEM || (*bytes = bytes_of_item(at)) > left) {
+    if (kind == NO_ITEM || (*bytes = bytes_of_scalar(at)) > left) {
         return NO_ITEM;
     }
     return kind;
+}
+
+/* The length of a tuple, list or dict; 0 if it is none, or incomplete. */
+static size_t
+bytes_of_nested(const char *item, const char *end, int depth)
+{
+    if (depth == DEPTH_MAX || end - item < 3 || (*item != MARK && item[1] != MARK)) {
+        return 0;
+    }
+    const char *at = first_within(item);
+    size_t count = 0;
+    for (size_t bytes; at < end && !is_end_within(at); at += bytes, count++) {
+        if (is_container_item(at)) {
+            bytes = bytes_of_nested(at, end, depth + 1);
+        }
+        else if (scalar_at(at, end, &bytes) == NO_ITEM) {
+            return 0;
+        }
+        if (bytes == 0) {
+            return 0;
+        }
+    }
+    int last = *item == MARK ? TUPLE : *item == EMPTY_LIST ? APPENDS : SETITEMS;
+    return at < end && *at == last && (last != SETITEMS || count % 2 == 0) ? (size_t)(at + 1 - item) : 0;
+}
+
+int
+item_at(const char *at, const char *end, size_t *bytes)
+{
+    if (at < end && is_container_item(at)) {
+        *bytes = bytes_of_nested(at, end, 0);
+        return *bytes ? OTHERS : NO_ITEM;
+    }
+    return scalar_at(at, end, bytes);
+}
+
+int
+is_int(const char *item)
+{
+    unsigned char sign = (unsigned char)*item;
+    return sign == INT1 || sign == INT2 || sign == INT4 || sign == LONG;
 }
 
 int
 is_number(const char *item)
 {
     unsigned char sign = (unsigned char)*item;
-    int is_int = sign == INT1 || sign == INT2 || sign == INT4 || sign == LONG;
-    return is_int || sign == FLOAT || sign == NONE || sign == TRUE || sign == FALSE;
+    return is_int(item) || sign == FLOAT || sign == NONE || sign == TRUE || sign == FALSE;
 }
 
 const char *
@@ -167,23 +187,89 @@ int_of_item(const char *item)
     }
 }
 
-static PyObject *
-value_of_nested(const char *item)
+double
+float_of_item(const char *item)
 {
-    PyObject *values = PyList_New(0);
-    for (const char *at = first_within(item); values != NULL && !is_end_within(at); at += bytes_of_item(at)) {
-        PyObject *value = value_of_item(at);
-        if (value == NULL || PyList_Append(values, value) < 0) {
-            Py_CLEAR(values);
+    uint64_t bits = 0;
+    double number;
+    for (int place = 1; place < 9; place++) {
+        bits = bits << 8 | (unsigned char)item[place];
+    }
+    memcpy(&number, &bits, 8);
+    return number;
+}
+
+/* A tuple of scalars cannot be part of a cycle. The garbage collector would find that out, at the price of a visit. */
+static void
+untrack_if_flat(PyObject *tuple)
+{
+    for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(tuple); at++) {
+        if (PyType_IS_GC(Py_TYPE(PyTuple_GET_ITEM(tuple, at)))) {
+            return;
         }
+    }
+    PyObject_GC_UnTrack(tuple);
+}
+
+static inline PyObject *
+read_part(const char **item, TextCache *cache)
+{
+    if (cache == NULL || (unsigned char)**item != SHORT_TEXT) {
+        return read_item(item, cache);
+    }
+    size_t bytes;
+    const char *text = text_of_item(*item, &bytes);
+    *item = text + bytes;
+    return cached_text(cache, text, bytes);
+}
+
+static PyObject *
+read_dict(const char **item, TextCache *cache)
+{
+    PyObject *dict = PyDict_New();
+    for (*item = first_within(*item); dict != NULL && !is_end_within(*item);) {
+        PyObject *key = read_part(item, cache), *value = key == NULL ? NULL : read_part(item, cache);
+        if (value == NULL || PyDict_SetItem(dict, key, value) < 0) {
+            Py_CLEAR(dict);
+        }
+        Py_XDECREF(key);
         Py_XDECREF(value);
     }
-    if (values == NULL || *item == EMPTY_LIST) {
-        return values;
+    ++*item;
+    return dict;
+}
+
+static PyObject *
+read_sequence(const char **item, TextCache *cache)
+{
+    int is_tuple = **item == MARK;
+    Py_ssize_t count = 0;
+    *item = first_within(*item);
+    for (const char *at = *item; !is_end_within(at); count++) {
+        at += is_container_item(at) ? bytes_of_item(at) : bytes_of_scalar(at);
     }
-    PyObject *tuple = PyList_AsTuple(values);
-    Py_DECREF(values);
-    return tuple;
+    PyObject *made = is_tuple ? PyTuple_New(count) : PyList_New(count);
+    for (Py_ssize_t at = 0; made != NULL && at < count; at++) {
+        if ((PySequence_Fast_ITEMS(made)[at] = read_part(item, cache)) == NULL) {
+            Py_CLEAR(made);
+        }
+    }
+    if (made != NULL && is_tuple) {
+        untrack_if_flat(made);
+    }
+    ++*item;
+    return made;
+}
+
+PyObject *
+read_item(const char **item, TextCache *cache)
+{
+    const char *at = *item;
+    if (is_container_item(at)) {
+        return *at == EMPTY_DICT ? read_dict(item, cache) : read_sequence(item, cache);
+    }
+    *item += bytes_of_scalar(at);
+    return value_of_item(at);
 }
 
 PyObject *
@@ -191,12 +277,13 @@ value_of_item(const char *item)
 {
     size_t bytes;
     const char *text;
-    uint64_t bits = 0;
-    double number;
     switch ((unsigned char)*item) {
     case MARK:
     case EMPTY_LIST:
-        return value_of_nested(item);
+    case EMPTY_DICT:
+        return read_item(&item, NULL);
+    case DATE_OPCODE:
+        return value_of_date(item);
     case SHORT_TEXT:
     case TEXT:
         text = text_of_item(item, &bytes);
@@ -206,11 +293,7 @@ value_of_item(const char *item)
         text = text_of_item(item, &bytes);
         return PyBytes_FromStringAndSize(text, (Py_ssize_t)bytes);
     case FLOAT:
-        for (int place = 1; place < 9; place++) {
-            bits = bits << 8 | (unsigned char)item[place];
-        }
-        memcpy(&number, &bits, 8);
-        return PyFloat_FromDouble(number);
+        return PyFloat_FromDouble(float_of_item(item));
     case NONE:
         return Py_NewRef(Py_None);
     case TRUE:
@@ -254,16 +337,16 @@ is_last(const char *at, const char *end, int lists)
     return end - at >= 2 && (unsigned char)at[0] == ENDS[lists] && at[1] == STOP;
 }
 
-/* The end of a list of items of one kind, with their count; NULL: it is none. */
+/* The end of a list of items, with their count; NULL: it is none. */
 static const char *
-end_of_list(const char *at, const char *end, int kind, Py_ssize_t *count)
+end_of_list(const char *at, const char *end, int only_ints, Py_ssize_t *count)
 {
     at = after_mark(at, end);
     if (at == NULL) {
         return NULL;
     }
     size_t bytes;
-    for (*count = 0; item_at(at, end, &bytes) == kind; ++*count) {
+    for (*count = 0; item_at(at, end, &bytes) != NO_ITEM && (!only_ints || is_int(at)); ++*count) {
         at += bytes;
     }
     return after_items(at, end);
@@ -277,7 +360,7 @@ has_lists(const char *data, const char *end, int counts, Lists *lists)
         return 0;
     }
     lists->key = at + 2;
-    at = end_of_list(at, end, TEXTS, &lists->count);
+    at = end_of_list(at, end, 0, &lists->count);
     if (at != NULL && counts) {
         at = after_empty_list(at, end);
     }
@@ -286,20 +369,12 @@ has_lists(const char *data, const char *end, int counts, Lists *lists)
     }
     Py_ssize_t values;
     lists->value = at + 2;
-    at = end_of_list(at, end, INTS, &values);
+    at = end_of_list(at, end, 1, &values);
     if (at == NULL || values != lists->count || !is_last(at, end, counts ? 3 : 2)) {
         return 0;
     }
     lists->end = at + 2;
     return 1;
-}
-
-const char *
-next_key(Lists *lists, size_t *bytes)
-{
-    const char *text = text_of_item(lists->key, bytes);
-    lists->key = text + *bytes;
-    return text;
 }
 
 int64_t
@@ -327,6 +402,7 @@ typedef struct {
     Known *known;
     uint64_t last_known; /* the capacity, a power of two, minus one */
     int64_t misses;      /* minus hits */
+    TextCache texts;
 } Stack;
 
 static PyObject *
@@ -393,6 +469,9 @@ close_last(Stack *stack, size_t values, int is_list)
     if (is_list) {
         Py_DECREF(stack->values[--stack->count]);
     }
+    else {
+        untrack_if_flat(made);
+    }
     return push(stack, made);
 }
 
@@ -452,8 +531,10 @@ read_next(Stack *stack, const char **at, const char *end)
         case INTS:
             done = push(stack, int_for(stack, int_of_item(*at)));
             break;
-        default:
-            done = push(stack, value_of_item(*at));
+        default: { /* also a whole dict */
+            const char *item = *at;
+            done = push(stack, stack->depth > 1 ? read_part(&item, &stack->texts) : read_item(&item, &stack->texts));
+        }
         }
     }
     *at += bytes;
@@ -467,7 +548,7 @@ value_of_pickle(const char *data, const char **end)
     if (at == NULL) {
         return NULL;
     }
-    Stack stack = {.last_known = 63};
+    Stack stack = {.last_known = 63, .texts = new_text_cache((size_t)(*end - at))};
     while (stack.last_known < KNOWN_MAX - 1 && 16 * stack.last_known < (uint64_t)(*end - at)) {
         stack.last_known = 2 * stack.last_known + 1;
     }
@@ -492,6 +573,7 @@ value_of_pickle(const char *data, const char **end)
         Py_XDECREF(stack.known[at_known].object);
     }
     PyMem_Free(stack.known);
+    clear_text_cache(&stack.texts);
     return value;
 }
 
@@ -526,11 +608,14 @@ put_key(char *at, const Slot *slot)
     char room[16];
     const char *text = characters_of(slot, room);
     size_t bytes = bytes_of(slot->kind);
+    if (is_item(slot->kind)) {
+        return (char *)memcpy(at, text, bytes) + bytes;
+    }
     int ascii = bytes <= 16 ? ((slot->a | slot->b) & 0x8080808080808080u) == 0 : is_ascii(text, (Py_ssize_t)bytes);
     if (width_of(slot->kind) == 1 && ascii) {
         return put_text(at, text, bytes);
     }
-    PyObject *key = str_of(slot);
+    PyObject *key = key_of(slot);
     PyObject *encoded = key == NULL ? NULL : PyUnicode_AsEncodedString(key, "utf-8", "surrogatepass");
     Py_XDECREF(key);
     if (encoded == NULL) {
@@ -573,23 +658,6 @@ char *
 put_empty_list(char *at)
 {
     *at++ = EMPTY_LIST;
-    return at;
-}
-
-char *
-put_begin_of(char *at, PyObject *tuple_or_list)
-{
-    if (PyList_CheckExact(tuple_or_list)) {
-        return put_mark(at);
-    }
-    *at++ = MARK;
-    return at;
-}
-
-char *
-put_end_of(char *at, PyObject *tuple_or_list)
-{
-    *at++ = PyList_CheckExact(tuple_or_list) ? APPENDS : TUPLE;
     return at;
 }
 
@@ -658,11 +726,8 @@ init_out_buffer(OutBuffer *out)
 }
 
 int
-make_room(OutBuffer *out, size_t bytes)
+grow_out_buffer(OutBuffer *out, size_t bytes)
 {
-    if ((size_t)(out->end - out->to) >= bytes) {
-        return 1;
-    }
     Py_ssize_t written = out->to - PyBytes_AS_STRING(out->bytes);
     Py_ssize_t size = 2 * written + (Py_ssize_t)bytes;
     if (_PyBytes_Resize(&out->bytes, size) < 0) {
@@ -708,9 +773,9 @@ write_text(OutBuffer *out, PyObject *text)
 }
 
 static int
-write_number(OutBuffer *out, PyObject *value)
+write_fixed_size(OutBuffer *out, PyObject *value)
 {
-    if (make_room(out, 10) < 0) {
+    if (make_room(out, DATE_BYTES_MAX) < 0) {
         return -1;
     }
     if (PyLong_CheckExact(value)) {
@@ -731,6 +796,10 @@ write_number(OutBuffer *out, PyObject *value)
         }
         return 1;
     }
+    if (is_plain_date(value)) {
+        out->to = put_date(out->to, value);
+        return 1;
+    }
     if (value != Py_None && !PyBool_Check(value)) {
         return 0;
     }
@@ -747,95 +816,5 @@ write_item(OutBuffer *out, PyObject *value)
     if (PyBytes_CheckExact(value)) {
         return write_data(out, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value), SHORT_BYTES, BYTES);
     }
-    return write_number(out, value);
-}
-
-/* Write a list or tuple of numbers. If it contains text, pickle must write it, because it finds repeated texts. */
-static int
-write_numbers(OutBuffer *out, PyObject *sequence)
-{
-    int is_list = PyList_CheckExact(sequence);
-    if (!is_list && !PyTuple_CheckExact(sequence)) {
-        return 0;
-    }
-    Py_ssize_t count = PySequence_Fast_GET_SIZE(sequence);
-    PyObject **items = PySequence_Fast_ITEMS(sequence);
-    if (make_room(out, 3) < 0) {
-        return -1;
-    }
-    if (is_list) {
-        *out->to++ = EMPTY_LIST;
-    }
-    if (is_list ? count > 0 : count > 3) {
-        *out->to++ = MARK;
-    }
-    for (Py_ssize_t at = 0; at < count; at++) {
-        int written = write_number(out, items[at]);
-        if (written <= 0) {
-            return written;
-        }
-    }
-    if (make_room(out, 1) < 0) {
-        return -1;
-    }
-    static const unsigned char ends[] = {EMPTY_TUPLE, TUPLE1, TUPLE2, TUPLE3};
-    if (!is_list || count > 0) {
-        *out->to++ = (char)(is_list ? APPENDS : count > 3 ? TUPLE : ends[count]);
-    }
-    return 1;
-}
-
-static int
-write_list(OutBuffer *out, PyObject *list)
-{
-    Py_ssize_t count = PyList_GET_SIZE(list);
-    if (make_room(out, 3) < 0) {
-        return -1;
-    }
-    *out->to++ = EMPTY_LIST;
-    if (count == 0) {
-        return 1;
-    }
-    *out->to++ = MARK;
-    PyObject **items = ((PyListObject *)list)->ob_item;
-    for (Py_ssize_t at = 0; at < count; at++) {
-        if (at + PREFETCH_DISTANCE < count) {
-            __builtin_prefetch(items[at + PREFETCH_DISTANCE]);
-            __builtin_prefetch((char *)items[at + PREFETCH_DISTANCE] + 64);
-        }
-        int written = write_item(out, items[at]);
-        if (written == 0) {
-            written = write_numbers(out, items[at]);
-        }
-        if (written <= 0) {
-            return written;
-        }
-    }
-    if (make_room(out, 3) < 0) {
-        return -1;
-    }
-    *out->to++ = APPENDS;
-    return 1;
-}
-
-PyObject *
-pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
-{
-    OutBuffer out;
-    if (init_out_buffer(&out) < 0) {
-        return NULL;
-    }
-    out.to += HEAD_BYTES;
-    int written = 1;
-    for (Py_ssize_t at = 0; at < count && written > 0; at++) {
-        written = write_list(&out, lists[at]);
-    }
-    if (written > 0 && make_room(&out, 2) < 0) {
-        written = -1;
-    }
-    if (written <= 0) {
-        Py_XDECREF(out.bytes);
-        return written < 0 ? NULL : Py_NewRef(Py_None);
-    }
-    return finish_pickle(out.bytes, out.to, (int)count);
+    return write_fixed_size(out, value);
 }

@@ -3,21 +3,23 @@
  * Map outputs hold (keys, counts, values), and results hold (keys, values). They are written as pickle writes
  * them, with two differences that pickle accepts: all items of a list are appended at once, not a thousand at a
  * time, and everything is one frame. Only pickles of this form are read here. has_lists() refuses all others, and
- * pickle reads them. Lists of str and int can be read without creating an object for each item. Python encodes
+ * pickle reads them. Keys with ints can be read without creating an object for each item. Python encodes
  * and decodes text that is not ASCII.
  *
  * Most of the time is spent on the objects, which lie all over memory, not on the bytes. So each object is
  * prefetched (PREFETCH_DISTANCE) and read only once.
  *
- * An *item* is the pickle of one plain value: text, bytes, a number or None, or a tuple or list of these. It
- * begins with an opcode that gives its kind and its end, and refers to nothing before it. So items can be moved,
+ * An *item* is the pickle of one plain value: text, bytes, a number, None, a date, or a tuple, list or dict of these.
+ * It begins with an opcode that gives its kind and its end, and refers to nothing before it. So items can be moved,
  * sorted and written again unchanged, and an object is created only if the value is needed (pairs.h).
  */
 
 #ifndef MAP_REDUCE_PICKLES_H
 #define MAP_REDUCE_PICKLES_H
 
+#include "opcodes.h"
 #include "table.h"
+#include "text_cache.h"
 
 typedef struct {
     const char *key, *value; /* the next of each */
@@ -25,62 +27,83 @@ typedef struct {
     const char *end;         /* of the pickle */
 } Lists;
 
-/* Whether the data begins with such a pickle; with a list of counts between the two, or without. */
+/* Whether the data begins with such a pickle, whose values are ints; with a list of counts between the two, or without. */
 int has_lists(const char *data, const char *end, int counts, Lists *lists);
-
-/* Return the next key's characters in UTF-8, and their length in ``bytes``. */
-const char *next_key(Lists *lists, size_t *bytes);
 
 int64_t next_value(Lists *lists);
 
 /* Return the pickle of these slots as bytes. NULL: an exception. */
 PyObject *pickle_of(Slot *const *slots, Py_ssize_t count, int counts);
 
-/* Return the pickled tuple of one to three lists that contain text, numbers, None, and lists and tuples of
- * numbers. Returns None if they contain anything else. NULL: an exception. */
-PyObject *pickle_of_lists(PyObject *const *lists, Py_ssize_t count);
-
 /* The value of such a pickle, and where it ends. NULL: an exception or, without one, pickle has to read it. */
 PyObject *value_of_pickle(const char *data, const char **end);
-
-/* An output buffer. The pickle is written up to ``to``, in a bytes object that is usually longer. */
-typedef struct {
-    PyObject *bytes;
-    char *to, *end;
-} OutBuffer;
 
 /* -1: there is no memory, and an exception. */
 int init_out_buffer(OutBuffer *out);
 
-/* 1: there is room for so many bytes; -1: an exception, and what was written is gone. */
-int make_room(OutBuffer *out, size_t bytes);
+int grow_out_buffer(OutBuffer *out, size_t bytes);
 
-/* 1: the value was written; 0: it is no text, bytes, number or None, and nothing was written; -1: an exception. */
+/* 1: there is room for so many bytes; -1: an exception, and what was written is gone. */
+static inline int
+make_room(OutBuffer *out, size_t bytes)
+{
+    return (size_t)(out->end - out->to) >= bytes ? 1 : grow_out_buffer(out, bytes);
+}
+
+static inline size_t
+written_bytes(const OutBuffer *out)
+{
+    return (size_t)(out->to - PyBytes_AS_STRING(out->bytes));
+}
+
+/* Returns as make_room(). */
+static inline int
+write_opcode(OutBuffer *out, int opcode)
+{
+    if (make_room(out, 1) < 0) {
+        return -1;
+    }
+    *out->to++ = (char)opcode;
+    return 1;
+}
+
+/* 1: the value was written; 0: it is no text, bytes, number, date or None, and nothing was written; -1: an exception. */
 int write_item(OutBuffer *out, PyObject *value);
 
-/* Tuples and lists have opcodes at both ends, with items between them. They can be nested this deep. */
+/* Tuples, lists and dicts have opcodes at both ends, with items between them. They can be nested this deep. */
 #define DEPTH_MAX 8
-char *put_begin_of(char *at, PyObject *tuple_or_list);
-char *put_end_of(char *at, PyObject *tuple_or_list);
 
 enum { NO_ITEM, TEXTS, INTS, OTHERS };
 
-/* Return the kind of the item at this position, and its length in ``bytes``. Tuples and lists count as OTHERS. */
+/* Return the kind of the item at this position, and its length in ``bytes``. */
 int item_at(const char *at, const char *end, size_t *bytes);
 
 /* The length of an item that is known to be valid. */
 size_t bytes_of_item(const char *item);
 
+static inline int
+is_container_item(const char *item)
+{
+    return *item == MARK || *item == EMPTY_LIST || *item == EMPTY_DICT;
+}
+
+int is_int(const char *item);
+
 /* Whether it is an int, a float, a bool or None. */
 int is_number(const char *item);
 
-/* The value of an item that is an int. */
+/* The value of an item that is an int, or a float. */
 int64_t int_of_item(const char *item);
+double float_of_item(const char *item);
 
 /* The characters of an item that is text, in UTF-8. */
 const char *text_of_item(const char *item, size_t *bytes);
 
+/* The value of a valid item. NULL: an exception. */
 PyObject *value_of_item(const char *item);
+
+/* The same, and move on to the next item. Texts inside tuples, lists and dicts come from the cache, if there is one. */
+PyObject *read_item(const char **item, TextCache *cache);
 
 /* Where the first list of such a pickle begins; NULL: it is none. */
 const char *after_head(const char *data, const char *end);

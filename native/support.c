@@ -43,10 +43,7 @@ total_tracked_bytes(void)
 uint64_t
 partition_hash(Py_hash_t hash, uint64_t prime)
 {
-    uint64_t of_tuple = 2870177450012600261u + (uint64_t)(hash == -1 ? -2 : hash) * 14029467366897019727u;
-    of_tuple = (of_tuple << 31 | of_tuple >> 33) * 11400714785074694791u;
-    of_tuple += 1 ^ (2870177450012600261u ^ 3527539u);
-    int64_t rest = (of_tuple == UINT64_MAX ? 1546275796 : (int64_t)of_tuple) % (int64_t)prime;
+    int64_t rest = finish_tuple_hash(add_to_tuple_hash(TUPLE_HASH_START, hash == -1 ? -2 : hash), 1) % (int64_t)prime;
     return (uint64_t)(rest < 0 ? rest + (int64_t)prime : rest);
 }
 

@@ -37,8 +37,24 @@ void track_bytes(size_t *held_bytes, size_t now);
 /* The sum of these counters: memory that Python's count of objects does not show. */
 size_t total_tracked_bytes(void);
 
-/* hash((key,)) % prime, as in execution/shuffle/keys.py, computed from the key's own hash. The formula is that of
- * Python's Objects/tupleobject.c. */
+/* The hash of a tuple, computed from the hashes of its parts. The formula is that of Python's Objects/tupleobject.c. */
+#define TUPLE_HASH_START 2870177450012600261u
+
+static inline uint64_t
+add_to_tuple_hash(uint64_t state, Py_hash_t hash)
+{
+    state += (uint64_t)hash * 14029467366897019727u;
+    return (state << 31 | state >> 33) * 11400714785074694791u;
+}
+
+static inline Py_hash_t
+finish_tuple_hash(uint64_t state, uint64_t length)
+{
+    state += length ^ (TUPLE_HASH_START ^ 3527539u);
+    return state == UINT64_MAX ? 1546275796 : (Py_hash_t)state;
+}
+
+/* hash((key,)) % prime, as in execution/shuffle/keys.py, computed from the key's own hash. */
 uint64_t partition_hash(Py_hash_t hash, uint64_t prime);
 
 /* Checks of arguments. 1: they are right; 0: TypeError is set. */

@@ -1,6 +1,7 @@
 /* See table.h. */
 
 #include "table.h"
+#include "keys.h"
 
 #include <sys/mman.h>
 
@@ -191,9 +192,12 @@ characters_of(const Slot *slot, char room[16])
 }
 
 PyObject *
-str_of(const Slot *slot)
+key_of(const Slot *slot)
 {
     char room[16];
+    if (is_item(slot->kind)) {
+        return value_of_item(characters_of(slot, room));
+    }
     int width = width_of(slot->kind);
     Py_ssize_t length = (Py_ssize_t)bytes_of(slot->kind) / width;
     return PyUnicode_FromKindAndData(width, characters_of(slot, room), length);
@@ -205,6 +209,10 @@ slot_partition_hash(const Slot *slot, uint64_t prime)
     char room[16];
     size_t bytes = bytes_of(slot->kind);
     const char *key = characters_of(slot, room);
+    if (is_item(slot->kind)) {
+        Py_hash_t hash = hash_of_item(key);
+        return hash == -1 ? UINT64_MAX : partition_hash(hash, prime);
+    }
     return partition_hash(bytes ? PyHash_GetFuncDef()->hash(key, (Py_ssize_t)bytes) : 0, prime);
 }
 
@@ -239,6 +247,7 @@ reset_table(Table *table)
     free_table_contents(table);
     set_slots(table, slots, memory, INITIAL_SLOTS);
     table->used = 0;
+    table->number_types = (NumberTypes){{0}};
     track_bytes(&table->held_bytes, INITIAL_SLOTS * sizeof(Slot));
     return 0;
 }

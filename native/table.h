@@ -1,4 +1,4 @@
-/* A hash table from str keys to the sums of their ints: what a word count does for each word.
+/* A hash table from keys to the sums of their ints: what a word count does for each word.
  *
  * A Python dict costs an object for each key and each sum, and three memory accesses for each pair. Here a pair
  * costs one access, because the slot holds the key's characters and its sum.
@@ -9,11 +9,12 @@
  *   hash and b the address of a copy of its characters, which the table owns.
  * - Keys are the characters as Python stores them, 1, 2 or 4 bytes wide. A str always has the narrowest possible
  *   width, so equal strs have equal bytes.
+ * - Any other key, such as an int, a tuple or a date, is stored as the bytes of its item (keys.h).
  * - Pairs are added in groups. stage() hashes a pair and prefetches its slot, and add_staged() then adds the whole
  *   group. So the processor waits for memory once for each group, not once for each pair.
  * - Random seeds prevent an attacker from choosing keys that collide. The partition of a key depends on Python's
  *   own hash, so that equal keys meet whether a table or a dict has summed them.
- * - The table refuses the first pair that is not a plain str with an int of 64 bits. The Python code then takes
+ * - The table refuses the first pair that is not such a key with an int of 64 bits. The Python code then takes
  *   over the table's keys, and continues with a dict.
  * - A table can hold all values of its keys instead of sums. group() logs the values in order of arrival, with
  *   the numbers of their keys, and listed() orders the log by a counting sort.
@@ -54,6 +55,17 @@ typedef struct {
 
 typedef struct Chunk Chunk;
 
+/* An output buffer. A pickle is written up to ``to``, in a bytes object that is usually longer. */
+typedef struct {
+    PyObject *bytes;
+    char *to, *end;
+} OutBuffer;
+
+/* The type of the numbers in each position of some keys (keys.h), as an opcode; 0: there was none yet. */
+typedef struct {
+    unsigned char opcodes[32];
+} NumberTypes;
+
 typedef struct {
     PyObject_HEAD
     Slot *slots;
@@ -66,11 +78,14 @@ typedef struct {
     int counts;           /* each pair counts 1, whatever its value */
     int staged;
     Staged group[GROUP];
+    OutBuffer items[GROUP]; /* of the staged keys that are no str */
+    NumberTypes number_types;
     Slot **order;         /* the keys as deal() ordered them; NULL: they have changed since */
     Log log;              /* of group() */
 } Table;
 
-/* A kind is 1 + (bytes << 2 | code), with the code of a width: 1: 0, 2: 1, 4: 2. */
+/* A kind is 1 + (bytes << 2 | code), with the code of a width: 1: 0, 2: 1, 4: 2, ITEM_WIDTH: 3. */
+#define ITEM_WIDTH 6 /* passed as the width of a key that is an item */
 #define KEY_BYTES_MAX ((size_t)1 << 29)
 
 static inline uint32_t
@@ -89,6 +104,12 @@ static inline int
 width_of(uint32_t kind)
 {
     return 1 << ((kind - 1) & 3);
+}
+
+static inline int
+is_item(uint32_t kind)
+{
+    return ((kind - 1) & 3) == ITEM_WIDTH >> 1;
 }
 
 static inline uint64_t
@@ -185,13 +206,13 @@ void free_table_contents(Table *table);
 /* Drop the order that deal() has computed. */
 void forget_order(Table *table);
 
-/* The key of a slot as a str. NULL: an exception. */
-PyObject *str_of(const Slot *slot);
+/* The key of a slot as an object. NULL: an exception. */
+PyObject *key_of(const Slot *slot);
 
 /* The characters of a slot's key. Those of a short key are copied into ``room``. */
 const char *characters_of(const Slot *slot, char room[16]);
 
-/* partition_hash() for the key of a slot. */
+/* partition_hash() for the key of a slot. UINT64_MAX: an exception. */
 uint64_t slot_partition_hash(const Slot *slot, uint64_t prime);
 
 #endif

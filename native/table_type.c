@@ -1,16 +1,13 @@
 /* See table_type.h. */
 
 #include "table_type.h"
+#include "keys.h"
 #include "lines.h"
-#include "pickles.h"
 
-/* Stage the key if it is a plain str, and return whether it is. */
+/* Stage a plain str, and return whether that was possible. */
 static int
 stage_str(Table *table, PyObject *key, int64_t value)
 {
-    if (!PyUnicode_CheckExact(key)) {
-        return 0;
-    }
 #if PY_VERSION_HEX < 0x030C0000
     if (PyUnicode_READY(key) < 0) {
         PyErr_Clear(); /* out of memory; the Python code will meet the same error */
@@ -21,6 +18,26 @@ stage_str(Table *table, PyObject *key, int64_t value)
         return 0;
     }
     stage_text(table, key, value);
+    return 1;
+}
+
+/* Stage any other key if it has an item, and return whether it has. */
+static int
+stage_as_item(Table *table, PyObject *key, int64_t value)
+{
+    OutBuffer *item = &table->items[table->staged];
+    int written = item->bytes == NULL ? init_out_buffer(item) : 1;
+    if (written > 0) {
+        item->to = PyBytes_AS_STRING(item->bytes);
+        written = write_key(item, key, &table->number_types);
+    }
+    if (written < 0) {
+        PyErr_Clear(); /* out of memory; the Python code will meet the same error */
+    }
+    if (written <= 0 || written_bytes(item) > KEY_BYTES_MAX) {
+        return 0;
+    }
+    stage(table, PyBytes_AS_STRING(item->bytes), written_bytes(item), (const char *)item->bytes, ITEM_WIDTH, value);
     return 1;
 }
 
@@ -48,11 +65,49 @@ stage_pair(Table *table, PyObject *pair, LastValue *seen)
             return 0;
         }
     }
-    return stage_str(table, PyTuple_GET_ITEM(pair, 0), table->counts ? 1 : seen->value);
+    PyObject *key = PyTuple_GET_ITEM(pair, 0);
+    int64_t number = table->counts ? 1 : seen->value;
+    return PyUnicode_CheckExact(key) ? stage_str(table, key, number) : stage_as_item(table, key, number);
 }
 
-static PyObject *
-table_add(Table *table, PyObject *pairs)
+static int
+make_room_in_log(Table *table, Log *log)
+{
+    size_t room = log->room ? 2 * log->room : 1 << 10;
+    PyObject **values = PyMem_RawRealloc(log->values, room * sizeof *values);
+    if (values == NULL) {
+        return -1;
+    }
+    log->values = values;
+    uint32_t *numbers = PyMem_RawRealloc(log->numbers, room * sizeof *numbers);
+    if (numbers == NULL) {
+        return -1;
+    }
+    log->numbers = numbers;
+    track_bytes(&table->held_bytes, table->held_bytes + (room - log->room) * (sizeof *values + sizeof *numbers));
+    log->room = room;
+    return 0;
+}
+
+/* add_staged() for these pairs. ``logs``: keep their values. */
+static inline int
+add_and_log(Table *table, PyObject *const *pairs, int logs)
+{
+    Log *log = &table->log;
+    if (logs && log->room - log->count < GROUP && make_room_in_log(table, log) < 0) {
+        table->staged = 0;
+        return -1;
+    }
+    int added = add_staged(table);
+    for (int at = 0; logs && at < added; at++) {
+        log->numbers[log->count] = table->group[at].number;
+        log->values[log->count++] = Py_NewRef(PyTuple_GET_ITEM(pairs[at], 1));
+    }
+    return added;
+}
+
+static inline PyObject *
+add_list(Table *table, PyObject *pairs, int logs)
 {
     if (!PyList_CheckExact(pairs)) {
         return PyLong_FromLong(0);
@@ -65,7 +120,7 @@ table_add(Table *table, PyObject *pairs)
         while (staged < count && stage_pair(table, PyList_GET_ITEM(pairs, done + staged), &seen)) {
             staged++;
         }
-        int added = add_staged(table);
+        int added = add_and_log(table, ((PyListObject *)pairs)->ob_item + done, logs);
         if (added < 0) {
             return PyErr_NoMemory();
         }
@@ -80,8 +135,8 @@ table_add(Table *table, PyObject *pairs)
     Py_RETURN_NONE;
 }
 
-static PyObject *
-table_add_from(Table *table, PyObject *pairs)
+static inline PyObject *
+add_iterator(Table *table, PyObject *pairs, int logs)
 {
     if (!PyIter_Check(pairs)) {
         PyErr_SetString(PyExc_TypeError, "pairs must be an iterator");
@@ -96,7 +151,7 @@ table_add_from(Table *table, PyObject *pairs)
             staged += stage_pair(table, pending[taken++], &seen);
         }
         int failed = PyErr_Occurred() != NULL;
-        int added = add_staged(table);
+        int added = add_and_log(table, pending, logs);
         if (added < 0) {
             PyErr_NoMemory();
             failed = 1;
@@ -123,61 +178,28 @@ table_add_from(Table *table, PyObject *pairs)
     }
 }
 
-static int
-make_room_in_log(Table *table, Log *log)
+static PyObject *
+table_add(Table *table, PyObject *pairs)
 {
-    size_t room = log->room ? 2 * log->room : 1 << 10;
-    PyObject **values = PyMem_RawRealloc(log->values, room * sizeof *values);
-    if (values == NULL) {
-        return -1;
-    }
-    log->values = values;
-    uint32_t *numbers = PyMem_RawRealloc(log->numbers, room * sizeof *numbers);
-    if (numbers == NULL) {
-        return -1;
-    }
-    log->numbers = numbers;
-    track_bytes(&table->held_bytes, table->held_bytes + (room - log->room) * (sizeof *values + sizeof *numbers));
-    log->room = room;
-    return 0;
+    return add_list(table, pairs, 0);
+}
+
+static PyObject *
+table_add_from(Table *table, PyObject *pairs)
+{
+    return add_iterator(table, pairs, 0);
 }
 
 static PyObject *
 table_group(Table *table, PyObject *pairs)
 {
-    if (!PyList_CheckExact(pairs) || !table->counts) {
-        return PyLong_FromLong(0);
-    }
-    Log *log = &table->log;
-    LastValue seen = {NULL, 0};
-    Py_ssize_t done = 0;
-    while (done < PyList_GET_SIZE(pairs)) {
-        Py_ssize_t most = PyList_GET_SIZE(pairs) - done;
-        int staged = 0, count = most < GROUP ? (int)most : GROUP;
-        if (log->room - log->count < GROUP && make_room_in_log(table, log) < 0) {
-            return PyErr_NoMemory();
-        }
-        while (staged < count && stage_pair(table, PyList_GET_ITEM(pairs, done + staged), &seen)) {
-            staged++;
-        }
-        int added = add_staged(table);
-        if (added < 0) {
-            return PyErr_NoMemory();
-        }
-        for (int at = 0; at < added; at++) {
-            PyObject *value = PyTuple_GET_ITEM(PyList_GET_ITEM(pairs, done + at), 1);
-            log->numbers[log->count] = table->group[at].number;
-            log->values[log->count++] = Py_NewRef(value);
-        }
-        done += added;
-        if (added < count) {
-            return PyLong_FromSsize_t(done);
-        }
-        if (yield_periodically(done) < 0) {
-            return NULL;
-        }
-    }
-    Py_RETURN_NONE;
+    return table->counts ? add_list(table, pairs, 1) : PyLong_FromLong(0);
+}
+
+static PyObject *
+table_group_from(Table *table, PyObject *pairs)
+{
+    return table->counts ? add_iterator(table, pairs, 1) : PyTuple_New(0);
 }
 
 static PyObject *
@@ -204,15 +226,23 @@ table_deal(Table *table, PyObject *args)
     }
     else {
         for (size_t at = 0; at <= table->mask; at++) {
-            Slot *slot = &table->slots[at];
+            Slot *slot = &table->slots[at], *later = &table->slots[(at + 2 * PREFETCH_DISTANCE) & table->mask];
+            if (later->kind && bytes_of(later->kind) > 16) {
+                __builtin_prefetch((const void *)(uintptr_t)later->b);
+            }
             if (slot->kind) {
-                uint64_t partition = partitions == 1 ? 0 : slot_partition_hash(slot, (uint64_t)prime) % (uint64_t)partitions;
+                uint64_t hash = partitions == 1 ? 0 : slot_partition_hash(slot, (uint64_t)prime);
+                if (hash == UINT64_MAX) {
+                    Py_CLEAR(counts);
+                    break;
+                }
+                uint64_t partition = hash % (uint64_t)partitions;
                 by_number[slot->number] = slot;
                 key_partitions[slot->number] = (uint32_t)partition;
                 ends[partition + 1]++;
             }
         }
-        for (Py_ssize_t at = 0; at < partitions; at++) {
+        for (Py_ssize_t at = 0; counts != NULL && at < partitions; at++) {
             PyObject *count = PyLong_FromSize_t(ends[at + 1]);
             if (count == NULL) {
                 Py_CLEAR(counts);
@@ -282,7 +312,7 @@ table_listed(Table *table, PyObject *Py_UNUSED(none))
         }
         const Slot *slot = table->order[at];
         size_t its_values = places[slot->number];
-        PyObject *key = str_of(slot), *count = PyLong_FromSize_t(its_values);
+        PyObject *key = key_of(slot), *count = PyLong_FromSize_t(its_values);
         places[slot->number] = place;
         place += its_values;
         failed = key == NULL || count == NULL;
@@ -323,10 +353,20 @@ table_merge(Table *table, PyObject *arg)
         PyObject *decoded = NULL; /* text that is not ASCII ends the group, and is freed after it */
         count = 0;
         while (count < GROUP && done + count < lists.count && decoded == NULL) {
-            size_t bytes;
-            const char *key = next_key(&lists, &bytes);
+            size_t bytes = bytes_of_item(lists.key);
+            const char *item = lists.key;
             int64_t value = next_value(&lists);
-            if (is_ascii(key, (Py_ssize_t)bytes) && bytes <= KEY_BYTES_MAX) {
+            int is_text = (unsigned char)*item == SHORT_TEXT || *item == TEXT;
+            lists.key += bytes;
+            const char *key = is_text ? text_of_item(item, &bytes) : item;
+            if (!is_text) {
+                if (bytes > KEY_BYTES_MAX || !accept_key(item, &table->number_types)) {
+                    count++;
+                    break;
+                }
+                stage(table, item, bytes, data.buf, ITEM_WIDTH, value);
+            }
+            else if (is_ascii(key, (Py_ssize_t)bytes) && bytes <= KEY_BYTES_MAX) {
                 stage(table, key, bytes, data.buf, 1, value);
             }
             else {
@@ -390,6 +430,9 @@ table_dealloc(Table *table)
 {
     PyTypeObject *type = Py_TYPE(table);
     free_table_contents(table);
+    for (int at = 0; at < GROUP; at++) {
+        Py_XDECREF(table->items[at].bytes);
+    }
     PyMem_RawFree(table->memory);
     track_bytes(&table->held_bytes, 0);
     type->tp_free(table);
@@ -418,6 +461,19 @@ table_logged(Table *table, PyObject *Py_UNUSED(none))
 }
 
 static PyObject *
+table_has_only_ints(Table *table, PyObject *Py_UNUSED(none))
+{
+    for (size_t at = 0; at <= table->mask; at++) {
+        const Slot *slot = &table->slots[at];
+        char room[16];
+        if (slot->kind && !(is_item(slot->kind) && is_int(characters_of(slot, room)))) {
+            Py_RETURN_FALSE;
+        }
+    }
+    Py_RETURN_TRUE;
+}
+
+static PyObject *
 table_held_bytes(PyObject *Py_UNUSED(type), PyObject *Py_UNUSED(none))
 {
     return PyLong_FromSize_t(total_tracked_bytes());
@@ -429,7 +485,9 @@ static PyMethodDef methods[] = {
     METHOD(add, METH_O),
     METHOD(add_from, METH_O),
     METHOD(group, METH_O),
+    METHOD(group_from, METH_O),
     METHOD(logged, METH_NOARGS),
+    METHOD(has_only_ints, METH_NOARGS),
     METHOD(listed, METH_NOARGS),
     METHOD(merge, METH_O),
     METHOD(deal, METH_VARARGS),

@@ -150,6 +150,12 @@ def adds_up(functions: LoadedFunctions) -> bool:
     return function == reducers.sum.combine or reduces_by_adding(function)
 
 
+def has_optional_combiner(functions: LoadedFunctions) -> bool:
+    """Whether the combiner is the one that a ready-made reducer has added."""
+    reduce = unwrap_reduce(functions.reduce)
+    return isinstance(reduce, reducers.Reducer) and functions.combine == reduce.combine
+
+
 def reduces_by_adding(function: Any) -> bool:
     """Whether a reducer returns the sum if all values are ints."""
     return function is reducers.sum or isinstance(function, PlainSum)

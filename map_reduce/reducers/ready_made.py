@@ -24,6 +24,7 @@ from map_reduce.reducers.number_types import (
     is_numpy_integer,
     python_number,
 )
+from map_reduce.util.native import kinds_of
 from map_reduce.util.ordering import (
     PLAIN,
     IncomparableError,
@@ -114,7 +115,7 @@ def _flatten(values: Iterable[Any]) -> list[Any]:
     """Return the values, with each :class:`Left` replaced by the values in it. A list without one
     is not copied."""
     values = as_list(values)
-    if Left not in map(type, values):
+    if Left not in (kinds_of(values) if type(values) is list else map(type, values)):
         return values
     flat: list[Any] = []
     for value in values:
@@ -123,6 +124,29 @@ def _flatten(values: Iterable[Any]) -> list[Any]:
         else:
             flat.append(value)
     return flat
+
+
+def _has_natural_order(values: Iterable[Any]) -> bool:
+    """Return whether the values are a list in memory, of one plain type or of floats without a NaN.
+    Python's own comparisons are right for these, so they need no checks."""
+    if type(values) is not list:
+        return False
+    kinds = kinds_of(values)
+    if kinds == _FLOATS:
+        return not math.isnan(sum(values))
+    return len(kinds) == 1 and kinds <= PLAIN
+
+
+def _finite_float_sum(values: Iterable[Any]) -> float | None:
+    """Return the rounded exact sum of a list of floats in memory. None if the values are anything
+    else, or if the sum is not finite."""
+    if type(values) is not list or kinds_of(values) != _FLOATS:
+        return None
+    try:
+        total = math.fsum(values)
+    except (OverflowError, ValueError):
+        return None
+    return total + 0.0 if math.isfinite(total) else None
 
 
 def named(name: str) -> Any:
@@ -150,7 +174,7 @@ class _TotalPart(Part):
 
 def _add_up(values: Sequence[Any]) -> _Total:
     """Return the exact sum of values and of partial sums."""
-    kinds = set(map(type, values))
+    kinds = kinds_of(values)
     if kinds <= _INTS:
         return _Total(len(values), sum(values), None, ())
     if all(map(is_numpy_integer, kinds)):
@@ -242,6 +266,8 @@ class _Adding(Reducer):
     """The common code of sums and means."""
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
+        if (added := _finite_float_sum(values)) is not None:
+            return self._result_of_floats(added, len(values))  # type: ignore[arg-type]  # a list
         total = _widen_floats(_add_up_all(values))
         for value in total.others:
             if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
@@ -252,6 +278,9 @@ class _Adding(Reducer):
             return self._result(key, total)
 
     def _result(self, key: Any, total: _Total) -> Any:
+        raise NotImplementedError
+
+    def _result_of_floats(self, added: float, count: int) -> float:
         raise NotImplementedError
 
     def _add(self, key: Any, total: _Total) -> Any:
@@ -288,6 +317,9 @@ class _Sum(_Adding):
     def _result(self, key: Any, total: _Total) -> Any:
         return self._add(key, total)
 
+    def _result_of_floats(self, added: float, count: int) -> float:
+        return added
+
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         total = _add_up(_flatten(values))
         if total.floats is None and not total.others:
@@ -319,6 +351,9 @@ class _Mean(_Adding):
                 return nearest_float((total.exact + fraction_sum(floats)) / total.values)
         return added / total.values
 
+    def _result_of_floats(self, added: float, count: int) -> float:
+        return added / count
+
 
 class _Count(Reducer):
     """The number of a key's values. Each value is replaced by 1 before grouping."""
@@ -338,8 +373,11 @@ class _Extreme(Reducer):
     """The common code of :data:`min` and :data:`max`."""
 
     plain = True
+    _extreme: Callable[..., Any]
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
+        if _has_natural_order(values):
+            return self._extreme(values)
         values = _flatten(values)
         kinds = set(map(type, values))
         if len(kinds) > 1 or not kinds <= PLAIN:
@@ -357,7 +395,7 @@ class _Extreme(Reducer):
             raise TypeError(f"{self!r}: of key {shown(key)}, {error}") from error
 
     def _choose(self, values: list[Any]) -> Any:
-        raise NotImplementedError
+        return call_with_sort_key(lambda ranked: self._extreme(values, key=ranked), values)
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return self(key, values)
@@ -370,8 +408,7 @@ class _Min(_Extreme):
         TypeError: a value is None, or two cannot be compared.
     """
 
-    def _choose(self, values: list[Any]) -> Any:
-        return call_with_sort_key(lambda ranked: min(values, key=ranked), values)
+    _extreme = staticmethod(min)
 
 
 class _Max(_Extreme):
@@ -381,8 +418,7 @@ class _Max(_Extreme):
         TypeError: a value is None, or two cannot be compared.
     """
 
-    def _choose(self, values: list[Any]) -> Any:
-        return call_with_sort_key(lambda ranked: max(values, key=ranked), values)
+    _extreme = staticmethod(max)
 
 
 class _Top(Reducer):
@@ -415,6 +451,8 @@ class _Top(Reducer):
         return best
 
     def _best(self, key: Any, values: list[Any]) -> list[Any]:
+        if self.key is None and _has_natural_order(values):
+            return sorted(values, reverse=self.name == "top")[: self.k]
         flat: list[Any] = []
         for value in _flatten(values):
             flat.extend(value.content) if type(value) is _TopPart else flat.append(value)
@@ -499,6 +537,11 @@ class _Distinct(Reducer):
     """
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
+        return self._different(key, values)
+
+    def _different(self, key: Any, values: Iterable[Any]) -> list[Any]:
+        if (plain := _plain_items(values)) is not None:
+            return list(dict.fromkeys(plain))
         return list(self._by_identity(key, values).values())
 
     def _by_identity(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
@@ -514,7 +557,7 @@ class _Distinct(Reducer):
         return distinct
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        return _DistinctPart(list(self._by_identity(key, values).values()))
+        return _DistinctPart(self._different(key, values))
 
 
 class _CountDistinct(_Distinct):
@@ -524,11 +567,25 @@ class _CountDistinct(_Distinct):
     """
 
     def __call__(self, key: object, values: Iterable[Any]) -> int:
+        if (plain := _plain_items(values)) is not None:
+            return len(set(plain))
         return len(self._by_identity(key, values))
 
 
 class _DistinctPart(Part):
     """Different values."""
+
+
+def _plain_items(values: Iterable[Any]) -> list[Any] | None:
+    """Return the values of a list in memory, with those in its parts, if all have plain types."""
+    if type(values) is not list:
+        return None
+    if _DistinctPart in kinds_of(values):
+        items: list[Any] = []
+        for value in values:
+            items += value.content if type(value) is _DistinctPart else (value,)
+        values = items
+    return values if kinds_of(values) <= PLAIN else None
 
 
 def _identity(value: Any) -> Any:

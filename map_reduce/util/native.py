@@ -7,10 +7,10 @@ Three functions always exist: :func:`count_line_ends`, :func:`lines_of` and :fun
 functions for pairs and groups exist only compiled (:class:`Compiled`): in Python, a call would cost
 more than it saves, so their callers have their own loops instead.
 
-These loops also handle everything that is not plain. Plain are keys that are str, bytes, int, or
-tuples of these; pairs that are exact tuples of two, with a plain key; and, for sums, values that
-are ints. At anything else, compiled code stops and returns its position, and the Python loop
-continues from there. So only one place checks pairs and keys, and reports errors.
+These loops also handle everything that is not plain. Plain are keys that are str, bytes, numbers
+except NaN, dates, or tuples of these; pairs that are exact tuples of two, with a plain key; and,
+for sums, values that are ints. At anything else, compiled code stops and returns its position, and
+the Python loop continues from there. So only one place checks pairs and keys, and reports errors.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ can remain; it is then not used."""
 
 
 class CompiledTable(Protocol):
-    """Keys that are plain str, with the sums of their ints, or with all their values
+    """Plain keys (``native/keys.h``), with the sums of their ints, or with all their values
     (``native/table.h``).
 
     ``add…``, ``group`` and ``merge`` stop at the first pair that they cannot take: one
@@ -46,10 +46,16 @@ class CompiledTable(Protocol):
         counts, and to which pairs are added in no other way. None: all were taken; otherwise the
         number of taken pairs."""
 
+    def group_from(self, pairs: Iterator[Any], /) -> int | tuple[Any, ...]:
+        """Do the same with an iterator. Returns as :meth:`add_from`."""
+
     def logged(self) -> int:
         """Return the number of pairs that :meth:`group` has taken."""
 
-    def listed(self) -> tuple[list[str], list[int], list[Any]]:
+    def has_only_ints(self) -> bool:
+        """Return whether all keys are ints."""
+
+    def listed(self) -> tuple[list[Any], list[int], list[Any]]:
         """Return the keys in the order of :meth:`deal`, the number of values of each, and all
         values."""
 
@@ -83,22 +89,22 @@ class CompiledTableType(Protocol):
 
 
 class CompiledPairs(Protocol):
-    """Pairs whose keys are all str, or all ints of 64 bits (``native/pairs.h``). Also a sequence of
-    their keys."""
+    """Pairs whose keys are all str, all ints of 64 bits, or all other plain keys
+    (``native/pairs.h``). Also a sequence of their keys."""
 
     def add(self, pairs: Any, /) -> int | None:
         """Add a list of pairs. Returns None if all were added; otherwise the index of the first
         that was not, because it is not plain, its value is a long text that many pairs share, or
-        its value has a list that is also referenced elsewhere."""
+        its value has a list or dict that is also referenced elsewhere."""
 
     def is_waiting(self) -> bool:
-        """Return whether the last ``add`` has stopped at a list that is referenced elsewhere."""
+        """Return whether the last ``add`` has stopped at such a list or dict."""
 
     def add_final(self, pairs: Any, /) -> int | None:
         """Do what ``add`` does, for pairs whose lists will not change any more."""
 
     def dumped(self, items: list[Any], /) -> bytes | None:
-        """Return the pickle of a list whose items could be values, but have no lists in them. None
+        """Return the pickle of a list whose items could be values, but have no lists or dicts. None
         if pickle has to do it. Only before pairs are added or taken."""
 
     def take(self, data: bytes | memoryview, /) -> bool:
@@ -118,6 +124,10 @@ class CompiledPairs(Protocol):
 
     def item_bytes(self) -> int:
         """Return the size of the keys and values that were added."""
+
+    def mean_nested_bytes(self) -> int:
+        """Return the size of the tuples, lists and dicts among the values that were taken, divided
+        by the number of all these values."""
 
     def group(self, in_order: bool, /) -> tuple[int, int]:
         """Group the pairs by key, sorted or in order of arrival. Returns the number of keys, and of
@@ -201,7 +211,7 @@ class Compiled(Protocol):
 
     def dump_lists(self, lists: tuple[list[Any], ...], /) -> bytes | None:
         """Return the pickled tuple of one to three lists. None if pickle has to do it, because some
-        items are not text, bytes, numbers or None, nor lists or tuples of numbers."""
+        items are not plain, or share a list, a dict or a long text (``native/values.h``)."""
 
     def add_lines(self, text: bytearray, lines: Any, /) -> bool:
         """Append a str, or each of a list of them, to the text, each with a line feed. False:
@@ -221,7 +231,9 @@ class Compiled(Protocol):
         pickle has to read it. Equal ints can be one object."""
 
     Table: CompiledTableType
-    Pairs: Callable[[], CompiledPairs]
+
+    def Pairs(self, sorts: bool = True, /) -> CompiledPairs:
+        """Return empty pairs. ``sorts``: accept only keys that can be put in Python's order."""
 
     Lookup: type[Any]
     """``Lookup(data, count, seeds)`` has ``get``, ``[]`` and ``in`` for ``count`` pickled results

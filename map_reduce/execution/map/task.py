@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.batches import Batch, read_batches, read_text_chunks
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
 from map_reduce.execution.lifecycle import begin_task
 from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path
 from map_reduce.execution.map.collectors import choose_collector, may_add_up
@@ -149,7 +149,11 @@ class MapPhase:
     def _new_context(self) -> CollectorContext:
         functions = self._functions
         combine = begin_task(functions.combine).call
-        survives_combiner = self._bad_records is not None
         return CollectorContext(
-            self._spiller, ChangeDetector(), combine, functions.sorts, survives_combiner
+            self._spiller,
+            ChangeDetector(),
+            combine,
+            functions.sorts,
+            survives_combiner=self._bad_records is not None,
+            may_skip_combiner=isinstance(self._work, MapWork) and has_optional_combiner(functions),
         )

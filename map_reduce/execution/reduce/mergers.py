@@ -6,7 +6,7 @@ and the next merger goes on. :func:`merge` tries them in this order:
 
 ===================== =======================================================================
 :func:`merge_sums`    ints, if the job adds up: one sum for each key, and no lists
-:func:`merge_packed`  str or int keys with plain values that fit in memory: sorted as bytes
+:func:`merge_packed`  plain keys with plain values that fit in memory: sorted as bytes
 ``grouping.py``       everything else, on disk if it does not fit in memory
 ===================== =======================================================================
 
@@ -76,7 +76,7 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
 
 def merge_packed(segments: Segments, context: MergeContext) -> Merging:
     """Group pairs as bytes, and create the objects of a few keys at a time."""
-    pairs = PackedPairs()
+    pairs = PackedPairs(sorts=context.sorts)
     taken: list[tuple[int, Segment]] = []
     for size_bytes, segment in segments:
         taken.append((size_bytes, segment))

@@ -33,6 +33,7 @@ from __future__ import annotations
 import pickle
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
+from datetime import date
 from decimal import Decimal
 from functools import lru_cache
 from itertools import chain
@@ -45,7 +46,7 @@ from map_reduce.pickling.markers import get_token
 from map_reduce.pickling.ownership import is_user_module
 from map_reduce.util.native import kinds_of
 
-PLAIN = frozenset((str, bytes, int, bool))
+PLAIN = frozenset((str, bytes, int, bool, date))
 """Exact types whose values are their own form."""
 
 PRIMES = (
@@ -132,8 +133,13 @@ def fingerprint_keys(keys: Collection[Any]) -> int:
     is the sum of their hashes, since each type can have its own.
     """
     if are_plain(keys):
-        return _PROBE_OF_INTS if kinds_of(keys) <= _INTS else _PROBE
+        return plain_fingerprint(only_ints=kinds_of(keys) <= _INTS)
     return sum(hash_keys(keys, False))
+
+
+def plain_fingerprint(*, only_ints: bool) -> int:
+    """The fingerprint of keys whose hashes depend only on the build of Python and its hash seed."""
+    return _PROBE_OF_INTS if only_ints else _PROBE
 
 
 def is_plain_fingerprint(fingerprint: int) -> bool:

@@ -1,7 +1,7 @@
 """Pickles lists of keys and values, with errors that say what to do.
 
-Most data of jobs are lists of scalars, and of tuples and lists of scalars. Compiled code
-(``native/pickles.c``) pickles them several times faster, without the memo by which pickle
+Most data of jobs are lists of scalars, and of tuples, lists and dicts of them. Compiled code
+(``native/values.h``) pickles them several times faster, without the memo by which pickle
 recognises objects that it has already written. But if texts repeat, for example if map gives its
 whole line with every word, the memo keeps the output small.
 
@@ -26,7 +26,7 @@ from typing import Any, BinaryIO
 from map_reduce.errors import FunctionError, MapReduceError
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.util.lazy import LazyModule
-from map_reduce.util.native import compiled, kinds_of
+from map_reduce.util.native import compiled
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -54,7 +54,7 @@ def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes
     Raises:
         Exception: whatever user classes raise on being pickled.
     """
-    if compiled is not None and not any(map(_repeats_objects, lists[apart:])):
+    if compiled is not None and not any(map(_repeats_texts, lists[apart:])):
         data = compiled.dump_lists(lists)
         if data is not None:
             return data
@@ -124,17 +124,6 @@ def pickling_error(value: Any) -> str:
     except Exception as error:  # noqa: BLE001  user classes can raise anything
         return f"{type(error).__name__}: {error}"
     return ""
-
-
-def _repeats_objects(values: list[Any]) -> bool:
-    """Whether the values need pickle's memo: to stay small, or so that a list that is among them
-    twice is one list after loading, too."""
-    if _repeats_texts(values):
-        return True
-    if list not in kinds_of(values):
-        return False
-    lists = [id(value) for value in values if type(value) is list]
-    return len(set(lists)) < len(lists)
 
 
 def _repeats_texts(values: list[Any]) -> bool:

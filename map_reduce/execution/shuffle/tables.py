@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from itertools import accumulate, pairwise
 from typing import Any
 
-from map_reduce.execution.shuffle.keys import PRIMES, fingerprint_keys
+from map_reduce.execution.shuffle.keys import PRIMES, plain_fingerprint
 from map_reduce.execution.shuffle.pairs import Pairs, are_mostly_different
 from map_reduce.execution.shuffle.partitions import (
     VALUES_MAX,
@@ -43,6 +43,9 @@ KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
 GROUP_VALUES_MAX = 1 << 18
 """Keys with more values are reduced in the way that limits their memory."""
 
+GROUP_NESTED_BYTES_MAX = 4 << 20
+"""So are keys with more bytes of tuples, lists and dicts, whose objects are far larger."""
+
 
 class SumTable:
     """The sum of each key's values. Needs the compiled part.
@@ -68,7 +71,7 @@ class SumTable:
 
     def encode(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
         """The segments, as :func:`partitions.encode_groups` yields them."""
-        hashes = fingerprint_keys(("",))  # as for all text
+        hashes = plain_fingerprint(only_ints=self.table.has_only_ints())
         for partition, body, count in self._pickled(partitions, counts=True):
             head = partition, count, count, hashes
             yield partition, with_header(*head, body), count
@@ -99,13 +102,15 @@ class GroupTable:
     """All values of each key. Needs the compiled part.
 
     Attributes:
-        add: ``group`` of ``util.native.CompiledTable``.
+        add, add_from: ``group`` and ``group_from`` of ``util.native.CompiledTable``.
+        count_pairs: returns the number of values of all keys.
     """
 
     def __init__(self) -> None:
         assert compiled is not None
         self._table = compiled.Table(os.urandom(_SEED_BYTES), True)
-        self.add = self._table.group
+        self.add, self.add_from = self._table.group, self._table.group_from
+        self.count_pairs = self._table.logged
 
     def __len__(self) -> int:
         return len(self._table)
@@ -134,10 +139,10 @@ class GroupTable:
 
     def packed(self) -> PackedPairs | None:
         """A copy as packed pairs, if hardly any key repeats, and all values are plain and have no
-        lists, which map might still fill."""
-        if len(self) < ONCE_SHARE_MIN * self._table.logged():
+        lists or dicts, which map might still fill."""
+        if len(self) < ONCE_SHARE_MIN * self.count_pairs():
             return None
-        pairs, packed = Pairs(), PackedPairs()
+        pairs, packed = Pairs(), PackedPairs(sorts=False)
         pairs.take(self.segment())
         assert compiled is not None
         if compiled.Pairs().dumped(pairs.values) is None:
@@ -147,15 +152,18 @@ class GroupTable:
 
 
 class PackedPairs:
-    """Pairs whose keys are all str, or all ints, as bytes. Needs the compiled part.
+    """Pairs as bytes. Needs the compiled part.
+
+    Args:
+        sorts: whether the keys have to be put in order. Then they must be all str, or all ints.
 
     Attributes:
         add, add_final, is_waiting: see ``util.native.CompiledPairs``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, sorts: bool = True) -> None:
         assert compiled is not None
-        self._pairs = compiled.Pairs()
+        self._pairs = compiled.Pairs(sorts)
         self.add, self.add_final = self._pairs.add, self._pairs.add_final
         self.is_waiting = self._pairs.is_waiting
 
@@ -190,7 +198,7 @@ class PackedPairs:
                 yield from encode_sorted_pairs(self._as_lists(), ranges)
                 return
             ends = cuts
-        hashes = fingerprint_keys((pairs[0],))  # as of all keys of their type
+        hashes = plain_fingerprint(only_ints=type(pairs[0]) is int)
         for partition, (first, last) in enumerate(pairwise(ends)):
             for body, count in self._pickled(first, last):
                 head = partition, count, count, hashes
@@ -204,8 +212,8 @@ class PackedPairs:
             first += count
 
     def tabled(self) -> GroupTable | None:
-        """A copy as a table, if keys are str and repeat."""
-        if not self._pairs or type(self._pairs[0]) is not str or are_mostly_different(self._pairs):
+        """A copy as a table, if keys repeat."""
+        if not self._pairs or are_mostly_different(self._pairs):
             return None
         table = GroupTable()
         for body, _ in self._pickled(0, len(self)):
@@ -238,7 +246,9 @@ class PackedPairs:
         values. Returns None if one key has too many values.
         """
         count, most_values = self._pairs.group(in_order)
-        return None if most_values > GROUP_VALUES_MAX else self._groups(count)
+        nested_bytes = most_values * self._pairs.mean_nested_bytes()
+        fits = most_values <= GROUP_VALUES_MAX and nested_bytes <= GROUP_NESTED_BYTES_MAX
+        return self._groups(count) if fits else None
 
     def _groups(self, count: int) -> Iterator[tuple[int, int, list[Any], list[list[Any]]]]:
         done = 0

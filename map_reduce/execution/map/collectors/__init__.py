@@ -9,6 +9,7 @@ module              holds            for
 ``general.py``      lists by key     every job; the only one without the compiled part
 ``sums.py``         an int by key    jobs that add up ints
 ``ungrouped.py``    pairs            other jobs without a combiner
+``deferred.py``     values by key    ready-made reducers, until their combiner pays
 ``part.py``         one batch        stages of a pipeline that shuffle nothing
 =================== ================ =========================================================
 """
@@ -20,6 +21,7 @@ from typing import Any
 
 from map_reduce.execution.functions import LoadedFunctions, adds_up
 from map_reduce.execution.map.collectors.contract import Collector, CollectorContext
+from map_reduce.execution.map.collectors.deferred import new_combining_collector
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.sums import SumProbe, new_sum_collector
 from map_reduce.execution.map.collectors.ungrouped import TableCollector
@@ -34,8 +36,9 @@ def choose_collector(
     """Return the fastest collector for a task, and the map function to fill it with."""
 
     def new_collector_of_values() -> Collector:
-        is_shuffled = isinstance(work, MapWork) and context.combine is None
-        return TableCollector(context) if is_shuffled else GroupCollector(context)
+        if context.combine is not None:
+            return new_combining_collector(context)
+        return TableCollector(context) if isinstance(work, MapWork) else GroupCollector(context)
 
     if compiled is None:
         return GroupCollector(context), functions.map

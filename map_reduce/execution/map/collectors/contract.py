@@ -70,6 +70,8 @@ class CollectorContext(NamedTuple):
         combine: the job's combiner, if it has one.
         sorts: whether the job sorts by keys.
         survives_combiner: whether values stay uncombined if the combiner raises for them.
+        may_skip_combiner: whether pairs are shuffled, and the combiner is that of a ready-made
+            reducer, which gives the same results without it.
     """
 
     spiller: Spiller
@@ -77,6 +79,7 @@ class CollectorContext(NamedTuple):
     combine: Callable[[Any, list[Any]], Any] | None
     sorts: bool
     survives_combiner: bool = False
+    may_skip_combiner: bool = False
 
 
 class RestartNeeded(Exception):

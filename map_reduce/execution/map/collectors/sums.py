@@ -5,7 +5,7 @@ A job adds up if its combiner, or without one its reduce function, is ``reducers
 at once is faster than collecting lists, and needs far less memory::
 
     SumTableCollector ──▶ SumDictCollector ──▶ GroupCollector
-    str keys, 64 bits     any key, any int     any value
+    plain keys, 64 bits   any key, any int     any value
 
 This is exact only for ints. Sums of floats depend on how they are grouped, and an object's own
 ``__radd__`` can return anything. So the first other value ends the adding:
@@ -33,6 +33,7 @@ from map_reduce.execution.map.collectors.contract import (
     EncodedSegments,
     RestartNeeded,
 )
+from map_reduce.execution.map.collectors.deferred import new_combining_collector
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.pairs import Pairs
@@ -125,6 +126,8 @@ class SumDictCollector:
     def _to_groups(self) -> Collector:
         if self._context.combine is None:
             raise RestartNeeded
+        if not self._sums:
+            return new_combining_collector(self._context)
         if len(self._sums) > KEYS_MOVED_MAX:
             self.spill()
         successor, pairs = GroupCollector(self._context), Pairs()

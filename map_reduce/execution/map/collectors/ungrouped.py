@@ -5,8 +5,8 @@ and making a list for it, takes longer than everything else in a map task. The r
 group the pairs anyway, and does so in parts that fit the cache::
 
     TableCollector ───────────────────────────▶ ListCollector ──────────▶ GroupCollector
-    GroupTable: str keys that repeat            keys that can be sorted   any key
-    PackedPairs: str or int keys, as bytes      and hardly repeat
+    GroupTable: plain keys that repeat          keys that can be sorted   any key
+    PackedPairs: plain keys, as bytes           and hardly repeat
 
 Both accept any key at first, and check keys in ``optimize``. If one is unusable, the split is
 restarted to find its record.
@@ -54,8 +54,8 @@ LIST_CHECK_GROWTH, PACKED_CHECK_GROWTH = 4, 2
 class TableCollector:
     """Collects pairs in a table of the compiled part, or as bytes.
 
-    Turning a value into bytes copies it. So a pair with a list that map still holds *waits*, with
-    all later pairs, until map has released the list or has ended.
+    Turning a value into bytes copies it. So a pair with a list or dict that map still holds
+    *waits*, with all later pairs, until map has released it or has ended.
 
     Attributes:
         table: the pairs before the waiting ones.
@@ -66,13 +66,14 @@ class TableCollector:
         self._context = context
         self._waiting: list[tuple[Any, Any]] = []
         self._check_at = SAMPLE
-        self._has_text_keys = False  # then pairs can move between both kinds of table
 
     @property
     def add(self) -> AddList:
         return refuse_list if self._waiting else self.table.add
 
     def add_from(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
+        if isinstance(self.table, GroupTable) and not self._waiting:
+            return self.table.add_from(pairs)
         total = 0
         while isinstance(count := self._read(islice(pairs, PAIRS_AT_A_TIME)), int):
             self._add_waiting()
@@ -93,9 +94,9 @@ class TableCollector:
             return self
         if isinstance(table, GroupTable):
             if len(table) >= TABLE_SAMPLES * self._check_at:
-                self._continue_with_text(table.packed() or table)
-        elif self._has_text_keys:  # they can begin to repeat, as the ids of many sensors do
-            self._continue_with_text(table.tabled() or table)
+                self._continue_with(table.packed() or table)
+        elif not self._context.sorts:  # keys can begin to repeat, as the ids of many sensors do
+            self._continue_with(table.tabled() or table)
         elif table.are_better_grouped():
             return self._to_lists().to_groups()
         else:
@@ -132,14 +133,12 @@ class TableCollector:
     def _add_waiting(self) -> bool:
         """Add waiting pairs to the table. Returns False if it will never accept the next one."""
         waiting, table = self._waiting, self.table
-        if isinstance(table, GroupTable) and not table and waiting and type(waiting[0][0]) is int:
-            self.table = table = PackedPairs()
         del waiting[: table.add(waiting)]  # None means all
         return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
 
-    def _continue_with_text(self, table: GroupTable | PackedPairs) -> None:
+    def _continue_with(self, table: GroupTable | PackedPairs) -> None:
         """Continue with this form of the pairs. A GroupTable stays until it is spilled."""
-        self.table, self._has_text_keys = table, True
+        self.table = table
         is_packed = isinstance(table, PackedPairs)
         self._check_at = PACKED_CHECK_GROWTH * len(table) if is_packed else sys.maxsize
 
@@ -208,7 +207,10 @@ class ListCollector:
 
     def to_groups(self) -> Collector:
         """Convert to the general collector. Raises RestartNeeded if a key is unusable."""
-        successor = GroupCollector(self._context)
+        return self.move_to(GroupCollector(self._context))
+
+    def move_to(self, successor: GroupCollector) -> Collector:
+        """Add the pairs to that collector, and return it. Raises as :meth:`to_groups`."""
         try:
             successor.extend(self._pairs)
         except MemoryError:

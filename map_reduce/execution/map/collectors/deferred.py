@@ -1,0 +1,69 @@
+"""The collector that puts off the combiner of a ready-made reducer until it pays.
+
+Combining a key's values takes as long as sending some dozens of numbers, and many tasks have fewer
+for each key. So pairs begin in a table, as in a job without a combiner. They move to the general
+collector, which combines them, if keys have many or large values, or if memory is short.
+"""
+
+from __future__ import annotations
+
+from map_reduce.execution.map.collectors.contract import (
+    Collector,
+    CollectorContext,
+    EncodedSegments,
+)
+from map_reduce.execution.map.collectors.general import PAIRS_PER_SWEEP, GroupCollector
+from map_reduce.execution.map.collectors.ungrouped import TableCollector
+from map_reduce.execution.shuffle.serialization import count_that_fits
+from map_reduce.execution.shuffle.tables import GroupTable
+
+UNCOMBINED_BYTES_MAX = 512
+"""Values are combined if the average key has more bytes of them."""
+
+
+def new_combining_collector(context: CollectorContext) -> Collector:
+    """Return an empty collector of any values, for a job with a combiner."""
+    if context.may_skip_combiner and not context.sorts:
+        return DeferringCollector(context)
+    return GroupCollector(context)
+
+
+class DeferringCollector(TableCollector):
+    """Collects pairs in a table, as long as combining them would take longer than sending them."""
+
+    table: GroupTable
+
+    def __init__(self, context: CollectorContext) -> None:
+        super().__init__(context)
+        self._check_at = PAIRS_PER_SWEEP
+
+    def optimize(self, new_pairs: int) -> Collector:
+        if not self._add_waiting():
+            return self._to_groups()
+        pairs = self.table.count_pairs()
+        if pairs < self._check_at:
+            return self
+        self._check_at = 2 * pairs
+        return self._to_groups().optimize(pairs) if self._is_worth_combining() else self
+
+    def spill(self) -> Collector:
+        return self._to_groups().spill()
+
+    def finish(self) -> EncodedSegments:
+        if not self._add_waiting() or self._is_worth_combining():
+            return self._to_groups().finish()
+        return super().finish()
+
+    def _is_worth_combining(self) -> bool:
+        keys, pairs = len(self.table), self.table.count_pairs()
+        if keys == pairs:
+            return False
+        values = self.table.segment().values
+        return count_that_fits(values, 0, pairs, UNCOMBINED_BYTES_MAX * keys) < pairs
+
+    def _to_groups(self) -> Collector:
+        """Convert to the general collector. Raises RestartNeeded if a key is unusable."""
+        successor = GroupCollector(self._context)
+        successor.groups.take(*self.table.segment().lists)
+        self.table.clear()
+        return self._to_lists().move_to(successor)

@@ -1,0 +1,87 @@
+/* See dates.h. */
+
+#include "dates.h"
+
+#include <datetime.h>
+
+/* An item is one of these heads, the state, and the tail. */
+static const char DATE_HEAD[] = "cdatetime\ndate\nC\x04", DATETIME_HEAD[] = "cdatetime\ndatetime\nC\x0a";
+static const char TAIL[] = "\x85R";
+
+#define LENGTH(text) (sizeof(text) - 1)
+#define DATE_BYTES (LENGTH(DATE_HEAD) + _PyDateTime_DATE_DATASIZE + LENGTH(TAIL))
+#define DATETIME_BYTES (LENGTH(DATETIME_HEAD) + _PyDateTime_DATETIME_DATASIZE + LENGTH(TAIL))
+
+int
+init_dates(void)
+{
+    /* PyDateTime_IMPORT would import the module datetime, which takes several times as long. */
+    PyObject *module = PyImport_ImportModule("_datetime");
+    PyObject *capsule = module == NULL ? NULL : PyObject_GetAttrString(module, "datetime_CAPI");
+    PyDateTimeAPI = capsule == NULL ? NULL : PyCapsule_GetPointer(capsule, PyDateTime_CAPSULE_NAME);
+    Py_XDECREF(module); /* the capsule is kept, because it can own the functions' table */
+    return PyDateTimeAPI == NULL ? -1 : 0;
+}
+
+int
+is_plain_date(PyObject *object)
+{
+    return PyDate_CheckExact(object) || (PyDateTime_CheckExact(object) && !PyDateTime_DATE_GET_FOLD(object) &&
+                                         PyDateTime_DATE_GET_TZINFO(object) == Py_None);
+}
+
+static inline char *
+put(char *at, const void *data, size_t bytes)
+{
+    return (char *)memcpy(at, data, bytes) + bytes;
+}
+
+char *
+put_date(char *at, PyObject *date)
+{
+    if (PyDate_CheckExact(date)) {
+        at = put(at, DATE_HEAD, LENGTH(DATE_HEAD));
+        at = put(at, ((PyDateTime_Date *)date)->data, _PyDateTime_DATE_DATASIZE);
+    }
+    else {
+        at = put(at, DATETIME_HEAD, LENGTH(DATETIME_HEAD));
+        at = put(at, ((PyDateTime_DateTime *)date)->data, _PyDateTime_DATETIME_DATASIZE);
+    }
+    return put(at, TAIL, LENGTH(TAIL));
+}
+
+static int
+has_time(const char *item)
+{
+    return item[LENGTH("cdatetime\ndate")] != '\n';
+}
+
+size_t
+bytes_of_date(const char *item)
+{
+    return has_time(item) ? DATETIME_BYTES : DATE_BYTES;
+}
+
+int
+has_date(const char *at, const char *end)
+{
+    if ((size_t)(end - at) < DATE_BYTES || (size_t)(end - at) < bytes_of_date(at)) {
+        return 0;
+    }
+    int differs = has_time(at) ? memcmp(at, DATETIME_HEAD, LENGTH(DATETIME_HEAD))
+                               : memcmp(at, DATE_HEAD, LENGTH(DATE_HEAD));
+    return !differs && !memcmp(at + bytes_of_date(at) - LENGTH(TAIL), TAIL, LENGTH(TAIL));
+}
+
+PyObject *
+value_of_date(const char *item)
+{
+    const unsigned char *state = (const unsigned char *)item;
+    state += has_time(item) ? LENGTH(DATETIME_HEAD) : LENGTH(DATE_HEAD);
+    int year = state[0] << 8 | state[1];
+    if (!has_time(item)) {
+        return PyDate_FromDate(year, state[2], state[3]);
+    }
+    int microsecond = state[7] << 16 | state[8] << 8 | state[9];
+    return PyDateTime_FromDateAndTime(year, state[2], state[3], state[4], state[5], state[6], microsecond);
+}

@@ -1,0 +1,75 @@
+/* See text_cache.h. */
+
+#include "text_cache.h"
+#include "lines.h"
+#include "table.h"
+
+#define PLACES_MAX ((size_t)1 << 16)
+#define PICKLED_BYTES_PER_PLACE 64
+#define TEXT_BYTES_MAX 15
+
+struct CachedText {
+    uint64_t a, b; /* the characters and their number */
+    PyObject *text;
+};
+
+TextCache
+new_text_cache(size_t pickled_bytes)
+{
+    size_t places = 64;
+    while (places < PLACES_MAX && places * PICKLED_BYTES_PER_PLACE < pickled_bytes) {
+        places *= 2;
+    }
+    return (TextCache){NULL, places - 1};
+}
+
+/* Up to 15 bytes as two numbers that differ for different texts. The reads overlap, and stay within the text. */
+static inline void
+load_text(const char *text, size_t bytes, uint64_t *a, uint64_t *b)
+{
+    const unsigned char *at = (const unsigned char *)text;
+    *a = *b = 0;
+    if (bytes >= 8) {
+        *a = read_8(text);
+        *b = read_4(text + bytes - 4) << 32 | (uint64_t)at[bytes - 5] << 24 | at[bytes - 6] << 16 | at[bytes - 7] << 8;
+    }
+    else if (bytes >= 4) {
+        *a = read_4(text) << 32 | read_4(text + bytes - 4);
+    }
+    else if (bytes) {
+        *a = (uint64_t)(at[0] << 16 | at[bytes / 2] << 8 | at[bytes - 1]);
+    }
+    *b |= bytes;
+}
+
+PyObject *
+cached_text(TextCache *cache, const char *text, size_t bytes)
+{
+    if (bytes > TEXT_BYTES_MAX) {
+        return text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
+    }
+    if (cache->places == NULL && (cache->places = PyMem_Calloc(cache->mask + 1, sizeof(CachedText))) == NULL) {
+        return PyErr_NoMemory();
+    }
+    uint64_t a, b;
+    load_text(text, bytes, &a, &b);
+    CachedText *place = &cache->places[mix(a ^ 0x9e3779b97f4a7c15u, b ^ 0xd1b54a32d192ed03u) & cache->mask];
+    if (place->text != NULL && place->a == a && place->b == b) {
+        return Py_NewRef(place->text);
+    }
+    PyObject *made = text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
+    if (place->text == NULL) {
+        *place = (CachedText){a, b, Py_XNewRef(made)};
+    }
+    return made;
+}
+
+void
+clear_text_cache(TextCache *cache)
+{
+    for (size_t at = 0; cache->places != NULL && at <= cache->mask; at++) {
+        Py_XDECREF(cache->places[at].text);
+    }
+    PyMem_Free(cache->places);
+    cache->places = NULL;
+}

@@ -1,0 +1,246 @@
+/* See values.h. */
+
+#include "values.h"
+
+/* Only a few of the objects that can be large are remembered, because this keeps them alive. */
+#define KNOWN_LARGE 8
+#define LARGE_TEXT (1 << 14)
+
+/* Shorter objects can be written again and again. */
+#define LONG_BYTES 32
+
+/* The limit for objects that are written again, besides an eighth of all. */
+#define KNOWN_BYTES_MAX ((size_t)1 << 16)
+
+static inline int
+is_container(PyObject *value)
+{
+    return PyTuple_CheckExact(value) || PyList_CheckExact(value) || PyDict_CheckExact(value);
+}
+
+void
+clear_repeats(Repeats *repeats)
+{
+    repeats->bytes = 0;
+    for (size_t at = 0; at < KNOWN; at++) {
+        Py_CLEAR(repeats->objects[at]);
+    }
+}
+
+/* Whether the object was a value, or in one, lately. */
+static inline int
+is_repeated(Repeats *repeats, PyObject *value)
+{
+    if (Py_REFCNT(value) < 2) {
+        return 0; /* it has no other reference, so it cannot be a repetition */
+    }
+    int is_large = 1;
+    if (PyUnicode_CheckExact(value) || PyBytes_CheckExact(value)) {
+        Py_ssize_t length = PyUnicode_CheckExact(value) ? PyUnicode_GET_LENGTH(value) : PyBytes_GET_SIZE(value);
+        if (length < LONG_BYTES) {
+            return 0;
+        }
+        is_large = length > LARGE_TEXT;
+    }
+    else if (!is_container(value)) {
+        return 0;
+    }
+    PyObject **known = &repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
+    if (*known == value) {
+        return 1;
+    }
+    Py_XSETREF(*known, Py_NewRef(value));
+    return 0;
+}
+
+/* A set of the lists and dicts that are written already. */
+typedef struct {
+    PyObject **places;
+    size_t count, room; /* the room is 0, or a power of two */
+} Visited;
+
+static PyObject **
+place_of(const Visited *visited, PyObject *object)
+{
+    size_t at = (size_t)mix((uintptr_t)object, 0x9e3779b97f4a7c15u) & (visited->room - 1);
+    while (visited->places[at] != NULL && visited->places[at] != object) {
+        at = (at + 1) & (visited->room - 1);
+    }
+    return &visited->places[at];
+}
+
+/* 1: the object is new; 0: it is not; -1: an exception. */
+static int
+visit(Visited *visited, PyObject *object)
+{
+    if (2 * visited->count >= visited->room) {
+        Visited larger = {NULL, visited->count, visited->room ? 4 * visited->room : 256};
+        if ((larger.places = PyMem_Calloc(larger.room, sizeof *larger.places)) == NULL) {
+            PyErr_NoMemory();
+            return -1;
+        }
+        for (size_t at = 0; at < visited->room; at++) {
+            if (visited->places[at] != NULL) {
+                *place_of(&larger, visited->places[at]) = visited->places[at];
+            }
+        }
+        PyMem_Free(visited->places);
+        *visited = larger;
+    }
+    PyObject **place = place_of(visited, object);
+    if (*place != NULL) {
+        return 0;
+    }
+    *place = object;
+    visited->count++;
+    return 1;
+}
+
+typedef struct {
+    OutBuffer *out;
+    Repeats *repeats;
+    Visited *visited; /* NULL: the caller knows that no list or dict occurs twice */
+} Writer;
+
+static inline int write_part(const Writer *writer, PyObject *value, int depth);
+
+/* As write_value(). */
+static int
+write_container(const Writer *writer, PyObject *value, int depth)
+{
+    OutBuffer *out = writer->out;
+    int is_tuple = PyTuple_CheckExact(value), is_list = PyList_CheckExact(value);
+    int written = depth < DEPTH_MAX;
+    if (written && !is_tuple) {
+        written = writer->visited == NULL ? 1 : visit(writer->visited, value);
+        written = written <= 0 ? written : write_opcode(out, is_list ? EMPTY_LIST : EMPTY_DICT);
+    }
+    written = written <= 0 ? written : write_opcode(out, MARK);
+    if (is_tuple || is_list) {
+        for (Py_ssize_t at = 0; written > 0 && at < PySequence_Fast_GET_SIZE(value); at++) {
+            written = write_part(writer, PySequence_Fast_GET_ITEM(value, at), depth + 1);
+        }
+    }
+    else {
+        PyObject *key, *part;
+        for (Py_ssize_t at = 0; written > 0 && PyDict_Next(value, &at, &key, &part);) {
+            written = write_part(writer, key, depth + 1);
+            written = written <= 0 ? written : write_part(writer, part, depth + 1);
+        }
+    }
+    return written <= 0 ? written : write_opcode(out, is_tuple ? TUPLE : is_list ? APPENDS : SETITEMS);
+}
+
+static inline int
+write_part(const Writer *writer, PyObject *value, int depth)
+{
+    OutBuffer *out = writer->out;
+    Repeats *repeats = writer->repeats;
+    int again = is_repeated(repeats, value);
+    size_t before = written_bytes(out), repeated_before = repeats->bytes;
+    int written = is_container(value) ? write_container(writer, value, depth) : write_item(out, value);
+    if (written > 0 && again && written_bytes(out) - before >= LONG_BYTES) {
+        repeats->bytes = repeated_before + written_bytes(out) - before; /* what is in it counts once */
+        return repeats->bytes <= KNOWN_BYTES_MAX + written_bytes(out) / 8;
+    }
+    return written;
+}
+
+int
+write_value(OutBuffer *out, PyObject *value, Repeats *repeats)
+{
+    return write_part(&(Writer){out, repeats, NULL}, value, 0);
+}
+
+static int
+has_shared_part(PyObject *value, int is_shared, int depth)
+{
+    if (depth > DEPTH_MAX || !is_container(value)) {
+        return 0;
+    }
+    is_shared = is_shared || Py_REFCNT(value) > 1;
+    if (is_shared && !PyTuple_CheckExact(value)) {
+        return 1;
+    }
+    int found = 0;
+    if (PyDict_CheckExact(value)) {
+        PyObject *part;
+        for (Py_ssize_t at = 0; !found && PyDict_Next(value, &at, NULL, &part);) {
+            found = has_shared_part(part, is_shared, depth + 1);
+        }
+        return found;
+    }
+    for (Py_ssize_t at = 0; !found && at < PySequence_Fast_GET_SIZE(value); at++) {
+        found = has_shared_part(PySequence_Fast_GET_ITEM(value, at), is_shared, depth + 1);
+    }
+    return found;
+}
+
+int
+has_shared_mutable(PyObject *value, int is_shared)
+{
+    return has_shared_part(value, is_shared, 0);
+}
+
+/* Prefetch the first objects that a tuple or dict refers to. The container itself is in the cache already. */
+static inline void
+prefetch_parts(PyObject *value)
+{
+    if (PyTuple_CheckExact(value)) {
+        for (Py_ssize_t at = 0; at < Py_MIN(PyTuple_GET_SIZE(value), 4); at++) {
+            __builtin_prefetch(PyTuple_GET_ITEM(value, at));
+        }
+    }
+    else if (PyDict_CheckExact(value)) {
+        for (size_t line = 0; line < 3; line++) {
+            __builtin_prefetch((const void *)((uintptr_t)((PyDictObject *)value)->ma_keys + 64 * line));
+        }
+    }
+}
+
+static int
+write_list(const Writer *writer, PyObject *list)
+{
+    Py_ssize_t count = PyList_GET_SIZE(list);
+    PyObject **items = ((PyListObject *)list)->ob_item;
+    int written = write_opcode(writer->out, EMPTY_LIST);
+    if (written < 0 || count == 0) {
+        return written;
+    }
+    written = write_opcode(writer->out, MARK);
+    for (Py_ssize_t at = 0; written > 0 && at < count; at++) {
+        if (at + 2 * PREFETCH_DISTANCE < count) {
+            __builtin_prefetch(items[at + 2 * PREFETCH_DISTANCE]);
+            __builtin_prefetch((char *)items[at + 2 * PREFETCH_DISTANCE] + 64);
+            prefetch_parts(items[at + PREFETCH_DISTANCE]);
+        }
+        written = is_container(items[at]) ? write_part(writer, items[at], 0) : write_item(writer->out, items[at]);
+    }
+    return written <= 0 ? written : write_opcode(writer->out, APPENDS);
+}
+
+PyObject *
+pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
+{
+    OutBuffer out;
+    if (init_out_buffer(&out) < 0) {
+        return NULL;
+    }
+    out.to += HEAD_BYTES;
+    Repeats repeats = {{NULL}, 0};
+    Visited visited = {NULL, 0, 0};
+    int written = 1;
+    for (Py_ssize_t at = 0; at < count && written > 0; at++) {
+        written = write_list(&(Writer){&out, &repeats, &visited}, lists[at]);
+    }
+    clear_repeats(&repeats);
+    PyMem_Free(visited.places);
+    if (written > 0 && make_room(&out, 2) < 0) {
+        written = -1;
+    }
+    if (written <= 0) {
+        Py_XDECREF(out.bytes);
+        return written < 0 ? NULL : Py_NewRef(Py_None);
+    }
+    return finish_pickle(out.bytes, out.to, (int)count);
+}
