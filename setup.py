@@ -8,8 +8,8 @@ from setuptools import Extension, setup
 
 PARTS = (
     *("allocator", "collect", "dicts", "lines", "lists", "lookup", "maps", "pairs", "pickles"),
-    *("dates", "keys", "text_cache", "values"),
     *("support", "table", "table_type"),
+    *("dates", "keys", "shared_texts", "values"),
 )
 
 setup(

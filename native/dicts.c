@@ -96,7 +96,7 @@ set_all(PyObject *dict, PyObject *const *keys, PyObject *const *values, Py_ssize
 
 /* The next group of keys with their ints. -1: an exception. */
 static int
-take_group(PyObject *dict, Lists *lists, TextCache *texts)
+take_group(PyObject *dict, Lists *lists, SharedTexts *texts)
 {
     PyObject *keys[GROUP], *values[GROUP];
     int count = 0, taken = 1;
@@ -136,7 +136,7 @@ take_objects(PyObject *dict, const char **data, const char *end)
 }
 
 int
-take_pickle(PyObject *dict, const char **data, const char *end, TextCache *texts)
+take_pickle(PyObject *dict, const char **data, const char *end, SharedTexts *texts)
 {
     Lists lists;
     int taken = 1;

@@ -12,6 +12,6 @@
 
 /* Put the keys and values of a pickled (keys, values) into the dict. 1: it is done, and ``data`` is the end of the
  * pickle; 0: pickle is to read it; -1: an exception. */
-int take_pickle(PyObject *dict, const char **data, const char *end, TextCache *texts);
+int take_pickle(PyObject *dict, const char **data, const char *end, SharedTexts *texts);
 
 #endif

@@ -196,7 +196,7 @@ take_results(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t narg
         return NULL;
     }
     const char *first = data.buf, *end = first + data.len, *at = first + start;
-    TextCache texts = new_text_cache((size_t)data.len);
+    SharedTexts texts = new_shared_texts((size_t)data.len);
     int taken = 1;
     if (start < 0 || start > data.len) {
         PyErr_SetString(PyExc_ValueError, "the start is not within the data");
@@ -206,7 +206,7 @@ take_results(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t narg
         start = at - first;
         taken = PyErr_CheckSignals() < 0 ? -1 : take_pickle(args[0], &at, end, &texts);
     }
-    clear_text_cache(&texts);
+    clear_shared_texts(&texts);
     PyBuffer_Release(&data);
     return taken < 0 ? NULL : PyLong_FromSsize_t(start);
 }

@@ -28,7 +28,7 @@ typedef struct {
     int is_unordered;       /* keys need not come in Python's order, so they can be OTHERS */
     NumberTypes number_types;
     Repeats repeats;
-    TextCache texts;        /* of groups() */
+    SharedTexts texts;        /* of groups() */
     size_t taken_values, nested_bytes; /* in segments: all values, and the size of the tuples, lists and dicts */
     size_t held_bytes;
     int is_waiting;         /* the last add() has stopped at a list or dict that is referenced elsewhere */
@@ -653,8 +653,8 @@ pairs_group(Pairs *pairs, PyObject *in_order)
         PyMem_RawFree(spare);
     }
     pairs->group_count = count;
-    clear_text_cache(&pairs->texts);
-    pairs->texts = new_text_cache(pairs->count * sizeof(Entry));
+    clear_shared_texts(&pairs->texts);
+    pairs->texts = new_shared_texts(pairs->count * sizeof(Entry));
     return Py_BuildValue("nn", (Py_ssize_t)count, (Py_ssize_t)most);
 }
 
@@ -739,7 +739,7 @@ forget(Pairs *pairs)
     Py_CLEAR(pairs->segments);
     pairs->number_types = (NumberTypes){{0}};
     clear_repeats(&pairs->repeats);
-    clear_text_cache(&pairs->texts);
+    clear_shared_texts(&pairs->texts);
     update_tracked_bytes(pairs);
 }
 

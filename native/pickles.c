@@ -212,7 +212,7 @@ untrack_if_flat(PyObject *tuple)
 }
 
 static inline PyObject *
-read_part(const char **item, TextCache *cache)
+read_part(const char **item, SharedTexts *cache)
 {
     if (cache == NULL || (unsigned char)**item != SHORT_TEXT) {
         return read_item(item, cache);
@@ -220,11 +220,11 @@ read_part(const char **item, TextCache *cache)
     size_t bytes;
     const char *text = text_of_item(*item, &bytes);
     *item = text + bytes;
-    return cached_text(cache, text, bytes);
+    return shared_text(cache, text, bytes);
 }
 
 static PyObject *
-read_dict(const char **item, TextCache *cache)
+read_dict(const char **item, SharedTexts *cache)
 {
     PyObject *dict = PyDict_New();
     for (*item = first_within(*item); dict != NULL && !is_end_within(*item);) {
@@ -240,7 +240,7 @@ read_dict(const char **item, TextCache *cache)
 }
 
 static PyObject *
-read_sequence(const char **item, TextCache *cache)
+read_sequence(const char **item, SharedTexts *cache)
 {
     int is_tuple = **item == MARK;
     Py_ssize_t count = 0;
@@ -262,7 +262,7 @@ read_sequence(const char **item, TextCache *cache)
 }
 
 PyObject *
-read_item(const char **item, TextCache *cache)
+read_item(const char **item, SharedTexts *cache)
 {
     const char *at = *item;
     if (is_container_item(at)) {
@@ -402,7 +402,7 @@ typedef struct {
     Known *known;
     uint64_t last_known; /* the capacity, a power of two, minus one */
     int64_t misses;      /* minus hits */
-    TextCache texts;
+    SharedTexts texts;
 } Stack;
 
 static PyObject *
@@ -548,7 +548,7 @@ value_of_pickle(const char *data, const char **end)
     if (at == NULL) {
         return NULL;
     }
-    Stack stack = {.last_known = 63, .texts = new_text_cache((size_t)(*end - at))};
+    Stack stack = {.last_known = 63, .texts = new_shared_texts((size_t)(*end - at))};
     while (stack.last_known < KNOWN_MAX - 1 && 16 * stack.last_known < (uint64_t)(*end - at)) {
         stack.last_known = 2 * stack.last_known + 1;
     }
@@ -573,7 +573,7 @@ value_of_pickle(const char *data, const char **end)
         Py_XDECREF(stack.known[at_known].object);
     }
     PyMem_Free(stack.known);
-    clear_text_cache(&stack.texts);
+    clear_shared_texts(&stack.texts);
     return value;
 }
 

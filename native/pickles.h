@@ -19,7 +19,7 @@
 
 #include "opcodes.h"
 #include "table.h"
-#include "text_cache.h"
+#include "shared_texts.h"
 
 typedef struct {
     const char *key, *value; /* the next of each */
@@ -103,7 +103,7 @@ const char *text_of_item(const char *item, size_t *bytes);
 PyObject *value_of_item(const char *item);
 
 /* The same, and move on to the next item. Texts inside tuples, lists and dicts come from the cache, if there is one. */
-PyObject *read_item(const char **item, TextCache *cache);
+PyObject *read_item(const char **item, SharedTexts *cache);
 
 /* Where the first list of such a pickle begins; NULL: it is none. */
 const char *after_head(const char *data, const char *end);

@@ -27,33 +27,7 @@ clear_repeats(Repeats *repeats)
     }
 }
 
-/* Whether the object was a value, or in one, lately. */
-static inline int
-is_repeated(Repeats *repeats, PyObject *value)
-{
-    if (Py_REFCNT(value) < 2) {
-        return 0; /* it has no other reference, so it cannot be a repetition */
-    }
-    int is_large = 1;
-    if (PyUnicode_CheckExact(value) || PyBytes_CheckExact(value)) {
-        Py_ssize_t length = PyUnicode_CheckExact(value) ? PyUnicode_GET_LENGTH(value) : PyBytes_GET_SIZE(value);
-        if (length < LONG_BYTES) {
-            return 0;
-        }
-        is_large = length > LARGE_TEXT;
-    }
-    else if (!is_container(value)) {
-        return 0;
-    }
-    PyObject **known = &repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
-    if (*known == value) {
-        return 1;
-    }
-    Py_XSETREF(*known, Py_NewRef(value));
-    return 0;
-}
-
-/* A set of the lists and dicts that are written already. */
+/* A set of the lists, dicts and long texts that are written already. */
 typedef struct {
     PyObject **places;
     size_t count, room; /* the room is 0, or a power of two */
@@ -102,6 +76,36 @@ typedef struct {
     Visited *visited; /* NULL: the caller knows that no list or dict occurs twice */
 } Writer;
 
+/* Whether the object was written before. 1: it was; 0: not, or not lately; -1: an exception. */
+static inline int
+is_repeated(const Writer *writer, PyObject *value)
+{
+    if (Py_REFCNT(value) < 2) {
+        return 0; /* it has no other reference, so it cannot be a repetition */
+    }
+    int is_large = 1;
+    if (PyUnicode_CheckExact(value) || PyBytes_CheckExact(value)) {
+        Py_ssize_t length = PyUnicode_CheckExact(value) ? PyUnicode_GET_LENGTH(value) : PyBytes_GET_SIZE(value);
+        if (length < LONG_BYTES) {
+            return 0;
+        }
+        if (writer->visited != NULL) { /* in values that are ordered by key, repetitions are far apart */
+            int is_new = visit(writer->visited, value);
+            return is_new < 0 ? -1 : !is_new;
+        }
+        is_large = length > LARGE_TEXT;
+    }
+    else if (!is_container(value)) {
+        return 0;
+    }
+    PyObject **known = &writer->repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
+    if (*known == value) {
+        return 1;
+    }
+    Py_XSETREF(*known, Py_NewRef(value));
+    return 0;
+}
+
 static inline int write_part(const Writer *writer, PyObject *value, int depth);
 
 /* As write_value(). */
@@ -136,7 +140,10 @@ write_part(const Writer *writer, PyObject *value, int depth)
 {
     OutBuffer *out = writer->out;
     Repeats *repeats = writer->repeats;
-    int again = is_repeated(repeats, value);
+    int again = is_repeated(writer, value);
+    if (again < 0) {
+        return -1;
+    }
     size_t before = written_bytes(out), repeated_before = repeats->bytes;
     int written = is_container(value) ? write_container(writer, value, depth) : write_item(out, value);
     if (written > 0 && again && written_bytes(out) - before >= LONG_BYTES) {

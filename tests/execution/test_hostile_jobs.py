@@ -22,18 +22,20 @@ from execution_runs import attempt, folder, items_split, patch_everywhere, reduc
 
 from map_reduce import reducers
 from map_reduce.execution.functions import assemble_functions
+from map_reduce.execution.map.collectors import deferred
 from map_reduce.execution.reduce import external_sort, overflow
 from map_reduce.execution.shuffle import disk_list, spill, tables, value_file
 from map_reduce.messages import Failed, MapWork, Skipping, WholeWork
 from map_reduce.util import native
 from map_reduce.util.ordering import in_order
 
-JOBS = 400
+JOBS = 600
 
 SMALL = {
     "CHUNK_PAIRS_AT_FIRST": 3,
     "PAIRS_PER_SWEEP": 8,
     "UNCOMBINED_VALUES_MAX": 2,
+    "UNCOMBINED_BYTES_MAX": 40,
     "PAIRS_AT_A_TIME": 2,
     "SAMPLE": 4,
     "TABLE_SAMPLES": 2,
@@ -122,6 +124,11 @@ KEYS = {
     "text and None": lambda n: None if n % 9 == 8 else f"k{n}",
     "tuples": lambda n: Point(n // 2, 0) if n % 5 == 4 else (n // 2, 0),
     "dates": lambda n: datetime.date(2024, 1, 1) + datetime.timedelta(n),
+    "times": lambda n: datetime.datetime(2024 + n // 2, 1, 1, fold=n % 11 == 9),
+    "tuples of texts and numbers": lambda n: (f"é{n % 3}", (n, n / 4), n % 2 == 0, b"k"),
+    "tuples in several spellings": lambda n: ([int, int, int, float, bool][n % 5](n % 2), n // 9),
+    "floats": lambda n: -0.0 if n % 13 == 1 else n // 2 / 2,
+    "tuples with None": lambda n: ("k", None if n % 9 == 8 else n),
 }
 
 
@@ -153,6 +160,9 @@ VALUES = {  # each gives a new value, and a function that changes it
     "ints": constant(lambda n: n),
     "numbers": constant(lambda n: [n, n, True, n << 60, Number(n), n / 4][n % 6]),
     "text": constant(lambda n: [f"v{n}", Name(n), b"v", None][n % 4]),
+    "floats": constant(lambda n: [0.1, 1e16, -1e16][n % 3] * n),
+    "tuples": constant(lambda n: (n / 3, f"v{n % 4}", datetime.date(2024, 1, 1 + n % 28), None)),
+    "lists in dicts": holding(lambda n, inner: {"number": n, "of": {"items": inner}}),
     "with a shared dict": constant(lambda n: (n, SHARED)),
     "lists": holding(lambda n, inner: inner),
     "lists in tuples": holding(lambda n, inner: (n, ("deep", inner))),
@@ -279,8 +289,11 @@ def draw_job(draw):
     kind, style = draw.choice(list(VALUES)), draw.choice(STYLES)
     functions = [(texts, None), (lengths, None), (shifted, None), (sorted_in_place, None)]
     functions += [(as_texts, as_texts), (reducers.count, None), (reducers.first, None)]
-    if kind in ("ints", "numbers"):
+    if kind in ("ints", "numbers", "floats"):
         functions += [(total, None)] * 4
+    if kind in ("ints", "floats"):
+        ready_made = reducers.sum, reducers.mean, reducers.max, reducers.top(2), reducers.distinct
+        functions += [(reducer, None) for reducer in ready_made]
     if kind == "dicts" and style != "filled_after_yield":  # there, two keys share a value
         functions += [(marked, None)] * 6
     reduce, combine = draw.choice(functions)
@@ -355,6 +368,8 @@ FORMS = [
     (value_file.PieceCache, "_release_pins"),
 ]
 COMPILED_FORMS = [
+    (deferred.DeferringCollector, "finish"),
+    (deferred.DeferringCollector, "_to_groups"),
     (tables.SumTable, "encode"),
     (tables.GroupTable, "encode"),
     (tables.GroupTable, "packed"),

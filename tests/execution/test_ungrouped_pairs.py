@@ -269,12 +269,14 @@ def test_when_a_sorting_job_keeps_pairs_ungrouped(taken, keys, held, sorted_on_r
     ("keys", "held"),
     [
         (range(99), PackedPairs),
-        ([(n, str(n)) for n in range(99)], Pairs),
-        ([1, 2] * 50, Groups),
+        ([(n, str(n)) for n in range(99)], PackedPairs),
+        ([(n, 1 << 70) for n in range(99)], Pairs),
+        ([1, 2] * 50, GroupTable),
+        ([1, 2.0] * 50, Groups),
         (["a", "b"] * 50, GroupTable),
         ([str(n // 4) for n in range(99)], GroupTable),
         ([*map(str, range(50)), 1], Groups),
-        ([*"ab" * 50, 1], Groups),
+        ([*"ab" * 50, 1], GroupTable),
         (["a", None], Groups),
     ],
 )

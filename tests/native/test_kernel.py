@@ -238,7 +238,9 @@ lists_of_pairs = st.lists(st.lists(pairs, max_size=5), max_size=8)
 
 
 def is_plain(key) -> bool:
-    return type(key) in (str, int, bytes)
+    if type(key) is tuple:
+        return all(map(is_plain, key))
+    return type(key) in (str, int, bytes, bool, float) and key == key
 
 
 def leading(given_, fits) -> int | None:
@@ -249,7 +251,7 @@ def leading(given_, fits) -> int | None:
 
 
 def fits_any(key, value) -> bool:
-    return is_plain(key) or (type(key) is tuple and all(map(is_plain, key)))
+    return is_plain(key)
 
 
 def fits_int(key, value) -> bool:
@@ -660,7 +662,7 @@ def test_equal_ints_of_a_pickle_are_one_object():
 @only_compiled
 def test_equal_ints_are_one_object_after_many_different_ones():
     documents = list(range(300, 30_000))
-    (found,) = loops.load_lists(loops.dump_lists(([documents] * 8,)))
+    (found,) = loops.load_lists(loops.dump_lists(([documents[:] for _ in range(8)],)))
     assert found == [documents] * 8
     assert all(one is other for one, other in zip(found[0], found[-1], strict=True))
 

@@ -249,7 +249,7 @@ def test_lists_and_bytes_that_pairs_share_are_for_pickle_too():
 def test_a_refused_pair_leaves_the_others_as_they_were(count, size):
     pairs = [(n, f"value {n}") for n in range(count)]
     made = loops.Pairs()
-    assert made.add_final([*pairs, (count, ("page " * size, {}))]) == count
+    assert made.add_final([*pairs, (count, ("page " * size, set()))]) == count
     made.sort()
     assert [*made] == [n for n, _ in pairs]
     assert groups_of(made, in_order=True) == [(key, [value]) for key, value in pairs]
@@ -270,8 +270,7 @@ def whole(data):
 def test_damaged_or_foreign_bytes_are_refused(pairs, data):
     pairs = [*pairs, (pairs[0][0] if pairs else "a", "é")]
     [good] = pieces_of(held(pairs), most=999)
-    assert loops.dump_lists((["a"], [], [(1, 2)])) is not None
-    assert not loops.Pairs().take(loops.dump_lists((["a"], [], [(1, 2)])))
+    assert not loops.Pairs().take(loops.dump_lists(([(1, 2)], [], ["a"])))
     for bad in (pickle.dumps((["a"], [], [1])), pickle.dumps([1]), good[:-1], good + b".", b""):
         assert not loops.Pairs().take(bad)
     at = data.draw(st.integers(11, len(good) - 1))

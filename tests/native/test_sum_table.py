@@ -29,6 +29,8 @@ if loops is None:
 
 LOW, HIGH = -(2**63), 2**63 - 1
 
+KEY_TYPES = (str, bytes, int, tuple)
+
 
 class Text(str):
     __slots__ = ()
@@ -52,7 +54,7 @@ def new_table(counts=False):
 
 
 def fits(pair, counts=False) -> bool:
-    if type(pair) is not tuple or len(pair) != 2 or type(pair[0]) is not str:
+    if type(pair) is not tuple or len(pair) != 2 or type(pair[0]) not in KEY_TYPES:
         return False
     return counts or (type(pair[1]) is int and LOW <= pair[1] <= HIGH)
 
@@ -108,7 +110,7 @@ values = st.one_of(
 )
 odd_pairs = st.one_of(
     st.tuples(texts, st.sampled_from([True, 1.0, None, Level.ONE, Odd(1), 2**63, LOW - 1, 2**90])),
-    st.tuples(st.sampled_from([1, b"a", None, Text("a"), ("a",), 1.5, [1]]), values),
+    st.tuples(st.sampled_from([1, b"a", None, Text("a"), ("a",), 1j, [1]]), values),
     st.sampled_from([("a",), ("a", 1, 2), ["a", 1], Pair(("a", 1)), "ab", None, 7]),
 )
 lists_of_pairs = st.lists(

@@ -4,25 +4,25 @@
  * and is hashed only once. A text keeps its place in the cache, since frequent texts tend to come first.
  */
 
-#ifndef MAP_REDUCE_TEXT_CACHE_H
-#define MAP_REDUCE_TEXT_CACHE_H
+#ifndef MAP_REDUCE_SHARED_TEXTS_H
+#define MAP_REDUCE_SHARED_TEXTS_H
 
 #include "support.h"
 
-typedef struct CachedText CachedText;
+typedef struct SharedText SharedText;
 
 /* All zeros is an empty cache. */
 typedef struct {
-    CachedText *places; /* NULL until the first text comes */
+    SharedText *places; /* NULL until the first text comes */
     size_t mask;        /* number of places - 1 */
-} TextCache;
+} SharedTexts;
 
 /* Return an empty cache that suits so many bytes of pickles. */
-TextCache new_text_cache(size_t pickled_bytes);
+SharedTexts new_shared_texts(size_t pickled_bytes);
 
 /* Decode UTF-8. NULL: an exception. */
-PyObject *cached_text(TextCache *cache, const char *text, size_t bytes);
+PyObject *shared_text(SharedTexts *cache, const char *text, size_t bytes);
 
-void clear_text_cache(TextCache *cache);
+void clear_shared_texts(SharedTexts *cache);
 
 #endif

@@ -1,6 +1,6 @@
-/* See text_cache.h. */
+/* See shared_texts.h. */
 
-#include "text_cache.h"
+#include "shared_texts.h"
 #include "lines.h"
 #include "table.h"
 
@@ -8,19 +8,19 @@
 #define PICKLED_BYTES_PER_PLACE 64
 #define TEXT_BYTES_MAX 15
 
-struct CachedText {
+struct SharedText {
     uint64_t a, b; /* the characters and their number */
     PyObject *text;
 };
 
-TextCache
-new_text_cache(size_t pickled_bytes)
+SharedTexts
+new_shared_texts(size_t pickled_bytes)
 {
     size_t places = 64;
     while (places < PLACES_MAX && places * PICKLED_BYTES_PER_PLACE < pickled_bytes) {
         places *= 2;
     }
-    return (TextCache){NULL, places - 1};
+    return (SharedTexts){NULL, places - 1};
 }
 
 /* Up to 15 bytes as two numbers that differ for different texts. The reads overlap, and stay within the text. */
@@ -43,29 +43,29 @@ load_text(const char *text, size_t bytes, uint64_t *a, uint64_t *b)
 }
 
 PyObject *
-cached_text(TextCache *cache, const char *text, size_t bytes)
+shared_text(SharedTexts *cache, const char *text, size_t bytes)
 {
     if (bytes > TEXT_BYTES_MAX) {
         return text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
     }
-    if (cache->places == NULL && (cache->places = PyMem_Calloc(cache->mask + 1, sizeof(CachedText))) == NULL) {
+    if (cache->places == NULL && (cache->places = PyMem_Calloc(cache->mask + 1, sizeof(SharedText))) == NULL) {
         return PyErr_NoMemory();
     }
     uint64_t a, b;
     load_text(text, bytes, &a, &b);
-    CachedText *place = &cache->places[mix(a ^ 0x9e3779b97f4a7c15u, b ^ 0xd1b54a32d192ed03u) & cache->mask];
+    SharedText *place = &cache->places[mix(a ^ 0x9e3779b97f4a7c15u, b ^ 0xd1b54a32d192ed03u) & cache->mask];
     if (place->text != NULL && place->a == a && place->b == b) {
         return Py_NewRef(place->text);
     }
     PyObject *made = text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
     if (place->text == NULL) {
-        *place = (CachedText){a, b, Py_XNewRef(made)};
+        *place = (SharedText){a, b, Py_XNewRef(made)};
     }
     return made;
 }
 
 void
-clear_text_cache(TextCache *cache)
+clear_shared_texts(SharedTexts *cache)
 {
     for (size_t at = 0; cache->places != NULL && at <= cache->mask; at++) {
         Py_XDECREF(cache->places[at].text);
