@@ -27,7 +27,7 @@ clear_repeats(Repeats *repeats)
     }
 }
 
-/* A set of the lists, dicts and long texts that are written already. */
+/* A set of the lists, dicts and long objects that are written already. */
 typedef struct {
     PyObject **places;
     size_t count, room; /* the room is 0, or a power of two */
@@ -76,28 +76,18 @@ typedef struct {
     Visited *visited; /* NULL: the caller knows that no list or dict occurs twice */
 } Writer;
 
-/* Whether the object was written before. 1: it was; 0: not, or not lately; -1: an exception. */
-static inline int
-is_repeated(const Writer *writer, PyObject *value)
+/* Whether a long object was written before. 1: it was; 0: not, or not lately; -1: an exception.
+ *
+ * With a set of visited objects the answer is exact. So equal values give equal pickles, by which a change of them is
+ * detected (execution/shuffle/value_file.py). */
+static int
+is_repeated(const Writer *writer, PyObject *value, size_t bytes)
 {
-    if (Py_REFCNT(value) < 2) {
-        return 0; /* it has no other reference, so it cannot be a repetition */
+    if (writer->visited != NULL) {
+        int is_new = PyList_CheckExact(value) || PyDict_CheckExact(value) ? 1 : visit(writer->visited, value);
+        return is_new < 0 ? -1 : !is_new;
     }
-    int is_large = 1;
-    if (PyUnicode_CheckExact(value) || PyBytes_CheckExact(value)) {
-        Py_ssize_t length = PyUnicode_CheckExact(value) ? PyUnicode_GET_LENGTH(value) : PyBytes_GET_SIZE(value);
-        if (length < LONG_BYTES) {
-            return 0;
-        }
-        if (writer->visited != NULL) { /* in values that are ordered by key, repetitions are far apart */
-            int is_new = visit(writer->visited, value);
-            return is_new < 0 ? -1 : !is_new;
-        }
-        is_large = length > LARGE_TEXT;
-    }
-    else if (!is_container(value)) {
-        return 0;
-    }
+    int is_large = is_container(value) || bytes > LARGE_TEXT;
     PyObject **known = &writer->repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
     if (*known == value) {
         return 1;
@@ -140,17 +130,17 @@ write_part(const Writer *writer, PyObject *value, int depth)
 {
     OutBuffer *out = writer->out;
     Repeats *repeats = writer->repeats;
-    int again = is_repeated(writer, value);
-    if (again < 0) {
-        return -1;
-    }
     size_t before = written_bytes(out), repeated_before = repeats->bytes;
     int written = is_container(value) ? write_container(writer, value, depth) : write_item(out, value);
-    if (written > 0 && again && written_bytes(out) - before >= LONG_BYTES) {
-        repeats->bytes = repeated_before + written_bytes(out) - before; /* what is in it counts once */
-        return repeats->bytes <= KNOWN_BYTES_MAX + written_bytes(out) / 8;
+    if (written <= 0 || written_bytes(out) - before < LONG_BYTES || Py_REFCNT(value) < 2) {
+        return written; /* an object without another reference cannot be a repetition */
     }
-    return written;
+    int again = is_repeated(writer, value, written_bytes(out) - before);
+    if (again <= 0) {
+        return again < 0 ? -1 : 1;
+    }
+    repeats->bytes = repeated_before + written_bytes(out) - before; /* what is in it counts once */
+    return repeats->bytes <= KNOWN_BYTES_MAX + written_bytes(out) / 8;
 }
 
 int

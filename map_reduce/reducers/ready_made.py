@@ -137,11 +137,12 @@ def _has_natural_order(values: Iterable[Any]) -> bool:
     return len(kinds) == 1 and kinds <= PLAIN
 
 
-def _finite_float_sum(values: Iterable[Any]) -> float | None:
-    """Return the rounded exact sum of a list of floats in memory. None if the values are anything
-    else, or if the sum is not finite."""
-    if type(values) is not list or kinds_of(values) != _FLOATS:
-        return None
+def _simple_sum(values: list[Any]) -> float | None:
+    """Return the sum of only ints, or the rounded exact sum of only floats. None if the values are
+    anything else, or if the sum is not finite."""
+    kinds = kinds_of(values)
+    if kinds != _FLOATS:
+        return sum(values) if kinds == {int} else None
     try:
         total = math.fsum(values)
     except (OverflowError, ValueError):
@@ -266,8 +267,8 @@ class _Adding(Reducer):
     """The common code of sums and means."""
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        if (added := _finite_float_sum(values)) is not None:
-            return self._result_of_floats(added, len(values))  # type: ignore[arg-type]  # a list
+        if type(values) is list and (added := _simple_sum(values)) is not None:
+            return self._simple_result(added, len(values))
         total = _widen_floats(_add_up_all(values))
         for value in total.others:
             if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
@@ -280,7 +281,7 @@ class _Adding(Reducer):
     def _result(self, key: Any, total: _Total) -> Any:
         raise NotImplementedError
 
-    def _result_of_floats(self, added: float, count: int) -> float:
+    def _simple_result(self, added: float, count: int) -> float:
         raise NotImplementedError
 
     def _add(self, key: Any, total: _Total) -> Any:
@@ -317,7 +318,7 @@ class _Sum(_Adding):
     def _result(self, key: Any, total: _Total) -> Any:
         return self._add(key, total)
 
-    def _result_of_floats(self, added: float, count: int) -> float:
+    def _simple_result(self, added: float, count: int) -> float:
         return added
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
@@ -351,7 +352,7 @@ class _Mean(_Adding):
                 return nearest_float((total.exact + fraction_sum(floats)) / total.values)
         return added / total.values
 
-    def _result_of_floats(self, added: float, count: int) -> float:
+    def _simple_result(self, added: float, count: int) -> float:
         return added / count
 
 
@@ -445,14 +446,14 @@ class _Top(Reducer):
         return _Top, (self.name, self.k, self.key)
 
     def __call__(self, key: object, values: Iterable[Any]) -> list[Any]:
+        if self.key is None and _has_natural_order(values):
+            return sorted(values, reverse=self.name == "top")[: self.k]
         best: list[Any] = []
         for batch in in_batches(values, max(BATCH_SIZE, 4 * self.k)):
             best = self._best(key, best + batch)
         return best
 
     def _best(self, key: Any, values: list[Any]) -> list[Any]:
-        if self.key is None and _has_natural_order(values):
-            return sorted(values, reverse=self.name == "top")[: self.k]
         flat: list[Any] = []
         for value in _flatten(values):
             flat.extend(value.content) if type(value) is _TopPart else flat.append(value)

@@ -7,6 +7,7 @@ import itertools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import date, datetime
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any, NamedTuple
@@ -97,6 +98,7 @@ leaves = st.one_of(
     st.text(max_size=2),
     st.builds(Name, st.text(max_size=1)),
     st.binary(max_size=2),
+    st.sampled_from([date(2024, 1, 1), datetime(2024, 1, 1), datetime(2024, 1, 1, fold=1)]),
     st.sampled_from(Colour),
     st.sampled_from(Level),
     st.sampled_from([int, Point, ..., range(0), range(1), range(2, 2)]),
