@@ -12,6 +12,7 @@
 #include "cells.h"
 #include "collect.h"
 #include "csv_parser.h"
+#include "dates.h"
 #include "lines.h"
 #include "lists.h"
 #include "lookup.h"
@@ -27,6 +28,7 @@ static int
 init_module(PyObject *module)
 {
     int failed = PyModule_AddIntConstant(module, "VERSION", VERSION) < 0;
+    failed = failed || init_dates() < 0;
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
