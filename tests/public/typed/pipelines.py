@@ -6,7 +6,16 @@ from typing import Any
 
 from typing_extensions import assert_type
 
-from map_reduce import Csv, Files, JobHandle, Pipeline, PipelineHandle, ServerInterface, reducers
+from map_reduce import (
+    Csv,
+    Files,
+    JobHandle,
+    Pipeline,
+    PipelineHandle,
+    ServerInterface,
+    maps,
+    reducers,
+)
 
 server = ServerInterface()
 Row = dict[str, Any]
@@ -34,6 +43,14 @@ def mean(word: str, counts: list[int]) -> float:
 
 def longest(word: str, texts: list[str]) -> str:
     return max(texts, key=len)
+
+
+def ready_made_maps(texts: Pipeline[str], rows: Pipeline[Row]) -> None:
+    assert_type(texts.flat_map(maps.words), Pipeline[tuple[str, int]])
+    assert_type(texts.flat_map(maps.matches("a")), Pipeline[tuple[str, int]])
+    assert_type(rows.flat_map(maps.fields("city")), Pipeline[tuple[Any, Any]])
+    assert_type(rows.map(maps.fields("city")), Pipeline[tuple[Any, Any]])
+    rows.flat_map(maps.words)  # wrong
 
 
 def inputs(job: JobHandle[str, int], started: PipelineHandle[int], texts: Pipeline[str]) -> None:
