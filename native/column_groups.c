@@ -14,7 +14,9 @@
 #include "numbering.h"
 
 #define HASHED_AT_A_TIME 32
-#define PARTIALS_MAX 40  /* floats that together are a sum */
+#define PARTIALS_MAX 3   /* floats that together are a sum of 127 bits */
+#define SPREAD_MAX 49    /* of exponents: 53 bits of a float and 24 of the number of rows leave that in 126 */
+#define EXPONENT_MAX 2000 /* as it is stored; the sums of larger floats can overflow */
 #define BEST_MAX 128     /* for more, all values are returned */
 #define EXACT_INT_MAX ((int64_t)1 << 53)
 
@@ -262,21 +264,45 @@ end_of(const Group *group)
     return new_value(group->groups, group->values[group->from_end ? group->count - 1 : 0]);
 }
 
-/* Add a float to others that are an exact sum together, and return their new number. Each addition is split into
- * its rounded result and its error (Knuth's two-sum), and the errors are kept. */
+/* The exponent of a float as it is stored. Its value is its significand * 2 ** (exponent - 1075). */
 static inline int
-add_exactly(double *partials, int count, double sum)
+exponent_of(uint64_t bits)
 {
-    int kept = 0;
-    for (int at = 0; at < count; at++) {
-        double addend = partials[at], rounded = sum + addend, added = rounded - sum;
-        double error = (sum - (rounded - added)) + (addend - added);
-        partials[kept] = error;
-        kept += error != 0;
-        sum = rounded;
+    return Py_MAX(1, (int)(bits >> 52 & 0x7ff));
+}
+
+/* Write floats that together are the exact sum of the group's floats, and return their number. They are added as
+ * multiples of the smallest unit among them. 0: their sizes differ too much for that, or one is not finite. */
+static int
+add_floats(const Group *group, double partials[PARTIALS_MAX])
+{
+    const Value *end = group->values + group->count;
+    int lowest = EXPONENT_MAX, highest = 1;
+    for (const Value *value = group->values; value < end; value++) {
+        if (value->kind == CELL_FLOAT && value->bits << 1) {
+            lowest = Py_MIN(lowest, exponent_of(value->bits));
+            highest = Py_MAX(highest, exponent_of(value->bits));
+        }
     }
-    partials[kept] = sum;
-    return kept + 1;
+    if (highest > EXPONENT_MAX || highest - lowest > SPREAD_MAX) {
+        return 0;
+    }
+    __int128 units = 0;
+    for (const Value *value = group->values; value < end; value++) {
+        if (value->kind == CELL_FLOAT && value->bits << 1) {
+            uint64_t is_normal = (value->bits >> 52 & 0x7ff) != 0;
+            int64_t significand = (int64_t)((value->bits & (EXACT_INT_MAX / 2 - 1)) | is_normal << 52);
+            int64_t factor = (int64_t)1 << (exponent_of(value->bits) - lowest);
+            units += (__int128)(value->bits >> 63 ? -significand : significand) * factor;
+        }
+    }
+    int count = 0;
+    do {
+        double rounded = (double)units;
+        partials[count++] = ldexp(rounded, lowest - 1075);
+        units -= (__int128)rounded;
+    } while (units);
+    return count;
 }
 
 static PyObject *
@@ -301,17 +327,15 @@ total_of(const Group *group)
         if (value->kind == int_kind) {
             ints += (int64_t)value->bits;
         }
-        else if (value->kind == CELL_FLOAT && int_kind == CELL_INT && floats < PARTIALS_MAX) {
-            floats = add_exactly(partials, floats, float_of(value->bits));
+        else if (value->kind == CELL_FLOAT && int_kind == CELL_INT) {
+            floats = 1;
         }
         else {
             return all_of(group);
         }
     }
-    for (int at = 0; at < floats; at++) {
-        if (!isfinite(partials[at])) {
-            return all_of(group);
-        }
+    if (floats && (floats = add_floats(group, partials)) == 0) {
+        return all_of(group);
     }
     if (int_kind == CELL_INT && !floats) {
         return new_int(ints);

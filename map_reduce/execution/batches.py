@@ -35,6 +35,9 @@ from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.split_reader import files_in_split, lines_before, read_text_streams
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 
+SCAN_FACTOR = 4
+"""Text is scanned for cells in pieces that are this many times larger: it becomes no objects."""
+
 
 class Batch(NamedTuple):
     """Records: ``keys[i]`` and ``values[i]`` are what map is called with."""
@@ -323,7 +326,7 @@ def _read_files(
     """Read several texts in turn. Record numbers start again in each, but positions continue."""
     bytes_before = 0
     for split in splits:
-        texts = read_text_streams(split, needed=() if wanted is None else wanted.names)
+        texts = _open_texts(split, wanted)
         path, next_line, has_started = split.path, split.first_line, False
         while True:
             try:
@@ -358,6 +361,14 @@ def _read_files(
             if path != split.path:  # it was a file in an archive, which can have more
                 path, next_line = split.path, 0
         bytes_before += split.end - split.start
+
+
+def _open_texts(split: FileText, wanted: WantedCells | None) -> Iterator[split_reader.Text]:
+    if wanted is None:
+        return read_text_streams(split)
+    if get_record_kind(split.format).is_table:
+        return read_text_streams(split, needed=wanted.names)
+    return read_text_streams(split, split_reader.PIECE_BYTES * (SCAN_FACTOR if wanted.scans else 1))
 
 
 def _new_batch(

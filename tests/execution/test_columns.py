@@ -164,7 +164,9 @@ def run(function, reduce, split, skips=False, spills=False, sorts=False, block=N
         if isinstance(outcome, Failed):
             return outcome
         results = list(map(repr, results_of(outcome, path)))
-        return sorted(results) if spills else results, outcome.counts.records_in, outcome.tally
+        skipped = [(bad.where, bad.record, bad.error) for bad in outcome.tally.skipped]
+        counts = outcome.tally.records_skipped, outcome.tally.keys_skipped, outcome.tally.counters
+        return sorted(results) if spills else results, outcome.counts.records_in, (counts, skipped)
 
 
 def run_sequentially(function, reduce, split):

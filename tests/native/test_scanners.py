@@ -1,6 +1,7 @@
 """The scanners take only rows that Python reads in the same way, and are safe on any input."""
 
 import json
+import math
 import random
 import subprocess
 import sys
@@ -43,13 +44,18 @@ def test_floats_are_rounded_as_by_python():
     assert found == [repr(float(text)) for text in texts]
 
 
-@given(st.lists(st.floats(-1e300, 1e300) | st.integers(1 - 2**63, 2**63 - 1), min_size=1))
-def test_totals_are_exact(numbers):
+@given(
+    st.lists(st.tuples(st.integers(-(2**53), 2**53), st.integers(0, 50)), min_size=1),
+    st.sampled_from([-1074, -1050, -60, 0, 880, 910]),
+    st.lists(st.integers(1 - 2**63, 2**63 - 1)),
+)
+def test_totals_are_exact(floats, scale, ints):
+    numbers = [math.ldexp(digits, scale + exponent) for digits, exponent in floats] + ints
     [total] = group(scan_numbers(map(repr, numbers))).totals()
     if type(total) is tuple:
         assert total[0] == len(numbers)
-        total = sum(map(Fraction, [total[1], *total[2]]))
-    assert total == sum(map(Fraction, numbers))
+        total = [total[1], *total[2]]
+    assert sum(map(Fraction, total)) == sum(map(Fraction, numbers))
 
 
 def test_values_without_a_finite_sum_are_returned():

@@ -26,7 +26,7 @@ from map_reduce.reducers import Reducer
 from map_reduce.reducers.columns import condense
 from map_reduce.util.native import compiled, kinds_of
 
-HELD_BYTES_MAX = 16 << 20
+HELD_BYTES_MAX = 32 << 20
 """The groups are emptied when they need this much memory."""
 
 SHARE_OF_BOUND = 64

@@ -92,7 +92,8 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
         return None
     dialect = separator[0].encode(), rows.quoted, skips_spaces, len(rows.columns)
     headers = tuple(tuple(map(_encode, names)) for names in (rows.columns, rows.header))
-    scan_csv = partial(compiled.scan_csv, positions, *wanted.roles, *dialect, headers)
+    keys, is_number = wanted.roles
+    scan_csv = partial(compiled.scan_csv, positions, keys, is_number, *dialect, headers)
     reader, quotes = CsvReader(lines), QuotedFields(lines.format)
 
     def scan(data: bytes, start: int) -> Scanned:
