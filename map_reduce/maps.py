@@ -192,7 +192,7 @@ class Fields(_ConfiguredMap):
         self.pick = self._make_picker()
 
     def __call__(self, key: Any, record: Any) -> MappedPairs:
-        return self.pick(key, record)
+        return self.pick(None, record)
 
     def _make_picker(self) -> Callable[[Any, Any], MappedPairs]:
         """Return a function that takes the usual records as directly as one written by hand."""

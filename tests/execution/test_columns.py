@@ -23,6 +23,7 @@ from map_reduce.messages import (
     Failed,
     FileText,
     FileTexts,
+    MapWork,
     Skipping,
     TextFormat,
     WholeWork,
@@ -284,6 +285,15 @@ def test_a_bad_row_among_plain_ones_is_named_or_skipped(mapped, tmp_path):
     assert (results, records) == (["('Oslo', 509)"], 510)
     assert "line 501 of" in str(tally)
     assert {row["city"] for row in mapped} == {"Rome"}
+
+
+def test_a_part_of_a_split_has_only_its_rows(mapped, tmp_path):
+    (tmp_path / "a").write_text("".join(f"k {number}\n" for number in range(1000)))
+    functions = assemble_functions(maps.fields(1, number=2), reducers.sum, None)
+    work = MapWork(split_of(tmp_path / "a", Rows()), 1, first=100, last=300)
+    outcome, path = attempt(work, functions, tmp_path / "out")
+    assert (outcome.counts.records_in, mapped) == (200, [])
+    assert sum(range(100, 300)).to_bytes(2, "little") in path.read_bytes()
 
 
 def test_other_columns_of_a_table_are_not_read(mapped, tmp_path):

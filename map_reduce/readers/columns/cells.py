@@ -12,7 +12,7 @@ from map_reduce.util.native_columns import CompiledCells
 FIELDS_MAX = 16
 """How many cells of a row a scanner can pick."""
 
-PLAIN_ROWS_MIN = 1 << 6
+PLAIN_ROWS_MIN = 1 << 8
 """With fewer plain rows between two unusual ones, scanning them does not pay."""
 
 # The kinds of cells, as in native/cells.h. Those from DATE on are coded as ints.
