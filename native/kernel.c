@@ -9,8 +9,10 @@
  */
 
 #include "allocator.h"
+#include "cells.h"
 #include "collect.h"
 #include "csv_parser.h"
+#include "dates.h"
 #include "lines.h"
 #include "lists.h"
 #include "lookup.h"
@@ -26,9 +28,11 @@ static int
 init_module(PyObject *module)
 {
     int failed = PyModule_AddIntConstant(module, "VERSION", VERSION) < 0;
+    failed = failed || init_dates() < 0;
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
+    failed = failed || add_columns(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;
 }

@@ -40,6 +40,7 @@ class LoadedFunctions(NamedTuple):
         flattens: whether reduce returns any number of results for a key, as an iterable.
         growth_bytes_max: the task spills when its data takes this much memory, even if there is
             room for more.
+        ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error.
     """
 
     map: Callable[[Any, Any], Any]
@@ -52,6 +53,7 @@ class LoadedFunctions(NamedTuple):
     limit: int | None = None
     flattens: bool = False
     growth_bytes_max: int | None = None
+    ready_made: Callable[[Any, Any], Any] | None = None
 
 
 def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedFunctions:
@@ -148,6 +150,12 @@ def adds_up(functions: LoadedFunctions) -> bool:
     reduce = unwrap_reduce(functions.reduce)
     function = reduce if functions.combine is None else functions.combine
     return function == reducers.sum.combine or reduces_by_adding(function)
+
+
+def has_optional_combiner(functions: LoadedFunctions) -> bool:
+    """Whether the combiner is the one that a ready-made reducer has added."""
+    reduce = unwrap_reduce(functions.reduce)
+    return isinstance(reduce, reducers.Reducer) and functions.combine == reduce.combine
 
 
 def reduces_by_adding(function: Any) -> bool:
