@@ -8,6 +8,7 @@ from setuptools import Extension, setup
 
 PARTS = (
     *("allocator", "collect", "dicts", "lines", "lists", "lookup", "maps", "pairs", "pickles"),
+    "sampler",
     *("support", "table", "table_type"),
 )
 

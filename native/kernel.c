@@ -15,6 +15,7 @@
 #include "lookup.h"
 #include "maps.h"
 #include "pairs.h"
+#include "sampler.h"
 #include "table_type.h"
 
 /* Increase this when the arguments or results of a function change; util/native.py accepts no other version. */
@@ -26,6 +27,7 @@ init_module(PyObject *module)
     int failed = PyModule_AddIntConstant(module, "VERSION", VERSION) < 0;
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
+    failed = failed || add_sampler(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;
 }

@@ -8,6 +8,7 @@ or measured afterwards.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -23,7 +24,10 @@ from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread
 
 SAMPLED_S_MIN = 0.5
-"""Less than ten samples of the workers: no share is shown, because it would be a guess."""
+"""If workers were sampled for less time, no share is shown, because it would be a guess."""
+
+TIME_SHARE_HIGH, ADVISED_CPU_S_MIN = 0.6, 5.0
+"""There is advice on an activity that takes this share of a job with this much processor time."""
 
 PARTITION_SKEW_HIGH = 4.0
 
@@ -52,6 +56,9 @@ class JobReport(msgspec.Struct, frozen=True):
         attempts, repeated: attempts that the job's last master has begun, and how many of them were
             not the first of their task.
         masters: how many masters the job has had.
+        reading_share: the part of the workers' time that was spent in reading the input and making
+            records of it; None if it could not be measured.
+        grouping_share: the same for the rest: grouping, shuffling, and writing results.
     """
 
     job_id: str
@@ -70,6 +77,8 @@ class JobReport(msgspec.Struct, frozen=True):
     attempts: int
     repeated: int
     masters: int
+    reading_share: float | None = None
+    grouping_share: float | None = None
 
     @classmethod
     def of(
@@ -96,14 +105,13 @@ class JobReport(msgspec.Struct, frozen=True):
             attempts=figures.attempts,
             repeated=figures.repeated,
             masters=job.epoch,
+            reading_share=_library_share(figures, figures.reading_s),
+            grouping_share=_library_share(figures, figures.grouping_s),
         )
 
     def __str__(self) -> str:
         """Return the line that is shown at the end of a job."""
-        share = self.user_code_share
-        share_text = "too short to measure the share of your functions"
-        if share is not None:
-            share_text = f"{share:.0%} of their time in your functions"
+        share_text = _format_shares(self) or "too short to measure the share of your functions"
         sizes = ", ".join(
             f"{what} {format_size(size)}"
             for what, size in (
@@ -129,6 +137,24 @@ def user_code_share(figures: Figures) -> float | None:
     if figures.watched_s < SAMPLED_S_MIN:
         return None
     return figures.in_user_code_s / figures.watched_s
+
+
+def _library_share(figures: Figures, seconds: float) -> float | None:
+    """Return the share of reading or grouping; None if unknown, as in jobs of earlier versions."""
+    measured_s = figures.reading_s + figures.in_user_code_s + figures.grouping_s
+    if figures.watched_s < SAMPLED_S_MIN or not math.isclose(measured_s, figures.watched_s, rel_tol=0.01):
+        return None
+    return seconds / figures.watched_s
+
+
+def _format_shares(job: JobReport | Explanation) -> str:
+    """Describe how the workers' time is divided; "" if that is unknown."""
+    shares = (
+        (job.reading_share, "reading"),
+        (job.user_code_share, "in your functions"),
+        (job.grouping_share, "grouping"),
+    )
+    return ", ".join(f"{share:.0%} {name}" for share, name in shares if share is not None)
 
 
 @dataclass(frozen=True)
@@ -211,7 +237,8 @@ class Explanation:
             so with a combiner, or with few keys, it is an upper bound.
         cpu_s: processor time of the worker processes. An estimate is in proportion, too.
         slots: number of worker processes in the cluster.
-        user_code_share: see :class:`~map_reduce.client.explain.JobReport`.
+        user_code_share, reading_share, grouping_share: see
+            :class:`~map_reduce.client.explain.JobReport`.
         advice: changes that could help.
         functions: with ``Options(profile=True)``, the time spent in each of your functions, the
             longest first.
@@ -234,6 +261,8 @@ class Explanation:
     advice: tuple[str, ...]
     functions: tuple[FunctionTime, ...] = ()
     stages: tuple[StageInfo, ...] = ()
+    reading_share: float | None = None
+    grouping_share: float | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
@@ -282,8 +311,7 @@ class Explanation:
     def _time_rows(self) -> list[tuple[str, str, str]]:
         estimated = self.kind == "estimated"
         roughly = "about " if estimated else ""
-        share = self.user_code_share
-        share_text = "" if share is None else f"{share:.0%} of the workers' time in your functions"
+        share_text = _format_shares(self)
         rows = [("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)]
         if estimated and self.slots:
             slots = _format_count(self.slots, "slot")
@@ -369,6 +397,8 @@ def _build_explanation(
         user_code_share=user_code_share(figures),
         advice=(),
         stages=stages,
+        reading_share=_library_share(figures, figures.reading_s),
+        grouping_share=_library_share(figures, figures.grouping_s),
     )
     return dataclasses.replace(explanation, advice=tuple(_advice(explanation, combines)))
 
@@ -416,7 +446,36 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
             f"{_format_count(explanation.splits.count, 'split')}: a compressed "
             "file is one split, several files are several"
         )
-    return advice
+    return advice + _advice_on_time(explanation, combines)
+
+
+def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str]:
+    """Return advice on the activity that takes most of the time of a longer job."""
+    if explanation.cpu_s < ADVISED_CPU_S_MIN:
+        return []
+    remedies = (
+        (
+            explanation.reading_share,
+            "reading takes",
+            "faster functions would gain little; Parquet files are read fastest, with columns=",
+        ),
+        (
+            explanation.user_code_share,
+            "your functions take",
+            "Options(profile=True) shows which of them",
+        ),
+        (
+            explanation.grouping_share,
+            "grouping takes",
+            "let map return fewer or smaller pairs"
+            + (", or pass combine=" if combines is False else ""),
+        ),
+    )
+    return [
+        f"{subject} {share:.0%} of the workers' time: {remedy}"
+        for share, subject, remedy in remedies
+        if share is not None and share > TIME_SHARE_HIGH
+    ]
 
 
 def _format_count(count: int, noun: str) -> str:

@@ -70,6 +70,7 @@ from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.records.record import Birth
 from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
+from map_reduce.pickling.buffers import without_buffers
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.lazy import LazyLogger, LazyModule
@@ -133,9 +134,9 @@ def submit(
         functions = submission.ship_functions()
         check = FunctionCheck(access, submission.job_id, functions)
         if stages is None:
-            numbered = needs_line_numbers(job, submission.pickled)
+            numbered = needs_line_numbers(job, without_buffers(submission.pickled))
         else:
-            numbered = stages.numbered or asks_for_origins(job, submission.pickled)
+            numbered = stages.numbered or asks_for_origins(job, without_buffers(submission.pickled))
 
         splitter = InputSplitter(access, slots, submission.put_input, check.run, numbered=numbered)
         sources = [splitter.prepare(source, keep_sample=job.sort) for source in sources]
@@ -208,7 +209,7 @@ class _Submission:
         self.pickled = pickle_functions(job, private=access.is_private, chained=chained)
         self._imports = b""
         if access.is_private:
-            self._imports = slow_imports(self.pickled)
+            self._imports = slow_imports(without_buffers(self.pickled))
         elif not access.is_embedded:
             self._imports = digest_of_imports()
         self._certificate = self._create_certificate(access.last_members or access.members())

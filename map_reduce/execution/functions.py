@@ -5,7 +5,7 @@ Every process does this, so all that it needs is imported here, and thus in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -21,7 +21,7 @@ from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.work import StartAttempt
-from map_reduce.pickling import arrival
+from map_reduce.pickling import arrival, buffers
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -54,25 +54,25 @@ class LoadedFunctions(NamedTuple):
     growth_bytes_max: int | None = None
 
 
-def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedFunctions:
+def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0, own_buffers: Sequence[memoryview] = ()) -> LoadedFunctions:
     """Unpickle (map, reduce, combine or None, sorts, sort_values, save_as).
 
     Args:
         memory_mb_max: the memory limit of this process in MiB, for messages; 0: no limit.
+        own_buffers: the memory of large arrays that the pickle has left out.
 
     Raises:
         FunctionError: the functions do not unpickle here, for example because a module is missing,
             or they do not fit in memory.
     """
     try:
-        loaded = load(pickled, "the functions of the job")
+        loaded = load(pickled, "the functions of the job", buffers=own_buffers)
     except FunctionError as error:
         if not isinstance(pickled, bytes):
             pickled.seek(0)
             pickled = pickled.read(SEARCHED_BYTES_MAX)
-        name = (
-            arrival.find_unloadable_variable(pickled) if len(pickled) < SEARCHED_BYTES_MAX else ""
-        )
+        is_small = len(pickled) < SEARCHED_BYTES_MAX
+        name = arrival.find_unloadable_variable(pickled, own_buffers) if is_small else ""
         if not name:
             raise
         is_missing = isinstance(error.__cause__, ImportError | AttributeError)
@@ -91,7 +91,20 @@ def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedF
     return assemble_functions(*loaded)
 
 
-def start_job(order: StartAttempt, pickled: Path | None) -> LoadedFunctions:
+def open_functions(path: Path | None) -> Path | memoryview | None:
+    """Return the argument for :func:`start_job`: the mapped file if the functions have large
+    arrays, otherwise the path.
+
+    Call this before memory is limited. The mapping is shared, but the kernel's limit would count
+    it as reserved memory.
+
+    Raises:
+        OSError: the file cannot be read.
+    """
+    return None if path is None else buffers.map_packed(path) or path
+
+
+def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedFunctions:
     """Load the functions of the process's job.
 
     Called once in each process, in its main thread, before any user code runs. This is the place to
@@ -107,6 +120,9 @@ def start_job(order: StartAttempt, pickled: Path | None) -> LoadedFunctions:
     """
     if pickled is None:
         return load_functions(order.functions.inline, order.memory_mb_max)
+    if isinstance(pickled, memoryview):
+        data, own_buffers = buffers.unpack(pickled)
+        return load_functions(data, order.memory_mb_max, own_buffers)
     with open(pickled, "rb") as file:  # so that large data is in memory only once
         return load_functions(file, order.memory_mb_max)
 

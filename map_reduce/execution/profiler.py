@@ -1,26 +1,41 @@
-"""Measures the time that is spent in user code, by sampling.
+"""Measures how the time of an attempt is divided: reading, the user's functions, and grouping.
 
-For a profile, the watcher thread samples the main thread a hundred times a second. It adds the time
-since its last sample to the functions that run then, callers before callees. This does not slow
-down the attempt's loops.
+Grouping is all other work of the library, so it includes shuffling and writing. The time is
+sampled, in two ways:
+
+- **Processor time** is sampled by a timer signal (``native/sampler.h``), which sees the main thread
+  wherever it is, also in compiled code.
+- **Waiting**, as for a server or a disk, is sampled by the watcher thread. That thread sees the
+  main thread only where it gives up the interpreter lock, which is right for waiting.
+
+Without the timer, the watcher thread samples all time. Then the time of compiled code tends to
+count for the Python code that runs next.
+
+For a profile, the watcher thread samples a hundred times a second. It adds the time since its last
+sample to the functions that run then, callers before callees.
 """
 
 from __future__ import annotations
 
+import enum
+import functools
 import os
-from types import FrameType
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from types import FrameType, ModuleType
+from typing import Protocol, TypeVar
 
 from map_reduce.messages.tally import STACKS_MAX
 from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.native import compiled
+
+T = TypeVar("T")
 
 SAMPLE_INTERVAL_S = 0.05
-_WORKER_FOLDERS = tuple(
-    os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "pipeline", "workers")
-)
-_STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
-_SITE_PACKAGES = tuple(
-    os.path.join(_STANDARD_LIBRARY, f"{prefix}-packages", "") for prefix in ("site", "dist")
-)
+
+TIMER_INTERVAL_S = 0.005
 
 PROFILE_INTERVAL_S = 0.01
 
@@ -29,45 +44,176 @@ DEPTH_MAX = 50
 NAME_CHARACTERS_MAX = 100
 
 
+def _in_package(*names: str) -> tuple[str, ...]:
+    return tuple(os.path.join(PACKAGE_FOLDER, *name.split("/")) for name in names)
+
+
+_WORKER_FILES = _in_package("execution/", "pipeline/", "workers/", "readers/")
+_READER_FILES = _in_package("readers/", "execution/batches.py")
+_HELPER_FILES = _in_package("messages/", "pickling/", "util/", "writers")
+_STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
+_SITE_PACKAGES = tuple(
+    os.path.join(_STANDARD_LIBRARY, f"{prefix}-packages", "") for prefix in ("site", "dist")
+)
+
+
+class Activity(enum.Enum):
+    """What a worker spends time on."""
+
+    READING = enum.auto()
+    USER_CODE = enum.auto()
+    GROUPING = enum.auto()
+
+
+def as_reading(iterator: Iterator[T]) -> Iterator[T]:
+    """Return an iterator with the same items, whose time counts as reading."""
+    return iterator if compiled is None else compiled.Reading(iterator)
+
+
+def find_activity(files: Sequence[str]) -> Activity:
+    """Return the activity of a thread from the files of its frames, the innermost first.
+
+    The outer frames can be missing.
+    """
+    if _count_user_frames(files):
+        return Activity.USER_CODE
+    caller = next((file for file in files if file.startswith(_WORKER_FILES)), "")
+    return Activity.READING if caller.startswith(_READER_FILES) else Activity.GROUPING
+
+
+def _count_user_frames(files: Sequence[str]) -> int:
+    """Return how many of the innermost frames belong to a call of one of the user's functions."""
+    count = next((at for at, file in enumerate(files) if file.startswith(_WORKER_FILES)), None)
+    if count is None:  # only user code is that deep
+        return len(files)
+    if not count or files[count].startswith(_READER_FILES):
+        return 0
+    called = files[count - 1]
+    is_standard = called.startswith((_STANDARD_LIBRARY, "<frozen ")) and not called.startswith(
+        _SITE_PACKAGES
+    )
+    return 0 if is_standard or called.startswith(_HELPER_FILES) else count
+
+
 def running_user_frames(frame: FrameType | None) -> list[FrameType]:
     """The frames from a thread's innermost one to the user's function that this library calls.
     Empty if the thread is not in user code."""
+    frames = _list_frames(frame)
+    count = _count_user_frames([each.f_code.co_filename for each in frames])
+    return frames[:count] if count < len(frames) else []
+
+
+def _list_frames(frame: FrameType | None) -> list[FrameType]:
     frames = []
-    while frame is not None and not frame.f_code.co_filename.startswith(_WORKER_FOLDERS):
+    while frame is not None:
         frames.append(frame)
         frame = frame.f_back
-    if not frames or frame is None:
-        return []
-    path = frames[-1].f_code.co_filename
-    library = path.startswith((_STANDARD_LIBRARY, "<frozen ")) and not path.startswith(
-        _SITE_PACKAGES
-    )
-    return [] if library else frames
+    return frames
 
 
-class UserTimeSampler:
-    """The time in user code of one attempt. One thread samples, and others can read at any time.
+@functools.lru_cache(maxsize=1024)
+def _find_file(globals_id: int) -> str:
+    """Return the file of the module that has these globals; "" if there is none."""
+    for module in [*sys.modules.values()]:
+        if type(module) is ModuleType and id(vars(module)) == globals_id:
+            return str(vars(module).get("__file__") or "")
+    return ""
+
+
+class Timer(Protocol):
+    """Samples the processor time of a thread."""
+
+    def take_samples(self) -> Iterator[tuple[Activity, float]]:
+        """Yield the activity and the seconds of each new sample."""
+
+    def read_busy_s(self) -> float:
+        """Return for how long the thread has run, or has been ready to run."""
+
+
+class SignalTimer:
+    """The timer of the thread that creates it. :func:`start_timer` does that."""
+
+    def __init__(self) -> None:
+        self._clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._thread = threading.get_native_id()
+        self._queued_s = 0.0
+
+    def take_samples(self) -> Iterator[tuple[Activity, float]]:
+        assert compiled is not None
+        for intervals, is_reading, globals_ids in iter(compiled.take_sample, None):
+            files = [*map(_find_file, globals_ids)]
+            activity = Activity.READING if is_reading else find_activity(files)
+            yield activity, intervals * TIMER_INTERVAL_S
+
+    def read_busy_s(self) -> float:
+        if threading.get_native_id() != self._thread:  # the file would slow down tiny tasks
+            self._queued_s = self._read_queued_s()
+        return time.clock_gettime(self._clock) + self._queued_s
+
+    def _read_queued_s(self) -> float:
+        """Return for how long the thread has waited for a processor, as far as the system tells."""
+        try:
+            with open(f"/proc/self/task/{self._thread}/schedstat", "rb", buffering=0) as file:
+                return int(file.read(128).split()[1]) / 1e9
+        except (OSError, MemoryError):
+            return self._queued_s
+
+
+def start_timer() -> Timer | None:
+    """Start to sample the processor time of this thread. Return None if that is impossible."""
+    is_started = compiled is not None and compiled.start_sampling(TIMER_INTERVAL_S)
+    return SignalTimer() if is_started else None
+
+
+class TimeSampler:
+    """The time of one attempt, by activity. The watcher thread calls :meth:`sample`, and the main
+    thread all other methods.
 
     Args:
-        start_s: the current time of any clock that never runs backwards.
         profile: adds up the time of each function, if given.
+
+    Attributes:
+        seconds: the time of each activity.
     """
 
-    def __init__(self, start_s: float, profile: Profile | None = None) -> None:
+    def __init__(self, timer: Timer | None = None, profile: Profile | None = None) -> None:
         self.profile = profile
-        self.watched_s = 0.0
-        self.in_user_code_s = 0.0
-        self._sampled_s = start_s
+        self.seconds = dict.fromkeys(Activity, 0.0)
+        self._timer = timer
+        self._sampled_s: float | None = None  # None until the attempt begins
+        self._busy_s = 0.0
+
+    def begin(self, now_s: float) -> None:
+        """Start measuring. The time before, in which the functions were loaded, does not count.
+
+        Args:
+            now_s: the current time of any clock that never runs backwards.
+        """
+        if self._timer is not None:
+            for _ in self._timer.take_samples():
+                continue
+            self._busy_s = self._timer.read_busy_s()
+        self._sampled_s = now_s
 
     def sample(self, frame: FrameType | None, now_s: float) -> None:
         """Add the time since the last sample. ``frame``: the watched thread's innermost one."""
-        elapsed_s = now_s - self._sampled_s
-        self._sampled_s = now_s
-        self.watched_s += elapsed_s
-        if frames := running_user_frames(frame):
-            self.in_user_code_s += elapsed_s
-            if self.profile is not None:
-                self.profile.add(frames, elapsed_s)
+        if self._sampled_s is None or now_s <= self._sampled_s:
+            return
+        elapsed_s, self._sampled_s = now_s - self._sampled_s, now_s
+        if self.profile is not None and (frames := running_user_frames(frame)):
+            self.profile.add(frames, elapsed_s)
+        if self._timer is not None:
+            before_s, self._busy_s = self._busy_s, self._timer.read_busy_s()
+            elapsed_s = max(0.0, elapsed_s - (self._busy_s - before_s))
+        files = [each.f_code.co_filename for each in _list_frames(frame)]
+        self.seconds[find_activity(files)] += elapsed_s
+        self.add_timer_samples()
+
+    def add_timer_samples(self) -> None:
+        """Add the processor time that was sampled since the last call."""
+        if self._timer is not None:
+            for activity, seconds in self._timer.take_samples():
+                self.seconds[activity] += seconds
 
 
 class Profile:
@@ -80,10 +226,6 @@ class Profile:
         """Add time to these frames, the innermost first."""
         stack = ";".join(_describe_frame(frame) for frame in reversed(frames[:DEPTH_MAX]))
         self._seconds[stack] = self._seconds.get(stack, 0.0) + elapsed_s
-
-    def begin(self) -> None:
-        """Drop the time so far, in which the functions' modules were imported."""
-        self._seconds = {}
 
     def top_stacks(self) -> tuple[tuple[str, float], ...]:
         """The stacks with the most time."""

@@ -71,6 +71,8 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     partition_bytes: Spread = Spread()
     reduce_bytes: Spread = Spread()  # read by each reduce task
     reduce_s: Spread = Spread()
+    reading_s: float = 0.0  # of watched_s, in reading the input
+    grouping_s: float = 0.0  # of watched_s, in all other work of the library
 
 
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):

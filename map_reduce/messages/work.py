@@ -290,6 +290,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     in_user_code_s: float = 0.0  # and how much of that was in the user's functions
     spilled_bytes: Count = 0
     memory_bytes_max: Count = 0  # what its process could have used before it had to spill
+    reading_s: float = 0.0  # of watched_s, in reading the input
+    grouping_s: float = 0.0  # of watched_s, in all other work of the library
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -23,7 +23,7 @@ pickler                    of ``__main__``                      of the user's ot
 ========================== ==================================== ==================================
 
 ``ownership.py`` says which modules are the user's own. ``legacy.py`` keeps the pickles of earlier
-versions loadable.
+versions loadable. ``arrays.py`` and ``buffers.py`` let the workers of a node share large arrays.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import changes, process_settings, rebuild
+from map_reduce.pickling import buffers, changes, process_settings, rebuild
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
 from map_reduce.pickling.process_state import PROCESS
@@ -81,6 +81,12 @@ def arrive_sharing(bundle: bytes) -> None:
         PROCESS.restorer = restoring.Restorer(pickle.loads(bundle).state)
 
 
+def load_packed(packed: bytearray) -> Any:
+    """Load functions that come with large arrays (``buffers.py``). Pickles call this function."""
+    pickled, own_buffers = buffers.unpack(memoryview(packed))
+    return pickle.loads(pickled, buffers=own_buffers)
+
+
 def get_shared_object(reference: Any) -> Any:
     """Return an object of the state that has just arrived. Pickles call this function."""
     return PROCESS.restorer.shared(reference)
@@ -137,10 +143,10 @@ class _InspectableUnpickler(pickle._Unpickler):
         return id if found in (arrive, arrive_sharing) else found  # that was done
 
 
-def find_unloadable_variable(functions: bytes) -> str:
+def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview] = ()) -> str:
     """Return the name of the variable whose value does not unpickle here; "" if it is something
     else that fails."""
-    unpickler = _InspectableUnpickler(io.BytesIO(functions))
+    unpickler = _InspectableUnpickler(io.BytesIO(functions), buffers=own_buffers)
     try:
         unpickler.load()
     except (Exception, SystemExit):  # noqa: BLE001  a user's __setstate__ can raise anything

@@ -83,8 +83,13 @@ def dump_bytes(value: Any, kind: type[Pickler]) -> bytes:
 class Pickler(pickle.Pickler):
     """Pickles by value what the script defines, and by name what its modules define."""
 
-    def __init__(self, file: Any, protocol: int = PROTOCOL) -> None:
-        super().__init__(file, protocol)
+    def __init__(
+        self,
+        file: Any,
+        protocol: int = PROTOCOL,
+        buffer_callback: Callable[[pickle.PickleBuffer], bool] | None = None,
+    ) -> None:
+        super().__init__(file, protocol, buffer_callback=buffer_callback)
         self.globals_ref: dict[int, Any] = {}
         """What stands for the globals of functions, by their id."""
 

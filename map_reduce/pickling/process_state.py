@@ -42,6 +42,8 @@ class ProcessState:
         """Classes and functions that came with items and replace those of a module, by ``id``."""
         self.restorer: Any = None
         """Has the objects of the user's modules for the functions that are being unpickled."""
+        self.buffers: Sequence[memoryview] = ()
+        """The memory of the large arrays that came with the functions (``buffers.py``)."""
         self.is_private = False
         """Whether this process has the script's environment variables."""
         self.variables: Mapping[str, str | None] = {}

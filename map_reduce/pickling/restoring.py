@@ -21,21 +21,22 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
-from map_reduce.pickling import markers, objects, ownership, state, unsent
+from map_reduce.pickling import buffers, markers, objects, ownership, state, unsent
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.pickling.state import KEEP, ModulesState, ObjectNode, PieceReference
+from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode, PieceReference
 from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
-    from map_reduce.pickling import introspection, pickler
+    from map_reduce.pickling import arrays, introspection, pickler
 else:
     machinery = LazyModule("cloudpickle.cloudpickle")
+    arrays = LazyModule("map_reduce.pickling.arrays")
     pickler = LazyModule("map_reduce.pickling.pickler")
     introspection = LazyModule("map_reduce.pickling.introspection")
 
@@ -66,6 +67,8 @@ class Restorer:
         modules = [n for n, node in enumerate(self._nodes) if node.form == state.MODULE]
         self._pair(((number,), sys.modules.get(self._nodes[number].detail)) for number in modules)
         self._fill_all()
+        for number in self._objects:  # this frees the objects that were replaced
+            self._paired.pop(number, None)
 
     def shared(self, reference: int | PieceReference) -> Any:
         """Return an object that the functions of the job share with the modules."""
@@ -268,8 +271,16 @@ class Restorer:
         """Whether ``current`` has the same pickle as the piece. If so, it replaces the piece."""
         piece = self._pieces[number]
         file, references = state.PieceFile(0, piece.size), state.ReferenceTracker(self._known)
-        writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
-        if not piece.is_tree and not (is_contents and state.is_flat(current)):
+        writer: pickle.Pickler
+        left_out: list[memoryview] = []
+        if isinstance(piece, ArrayPiece):
+            if piece.replaces_import:
+                return False
+            writer = arrays.ArrayPickler(file)
+            left_out = writer.buffers
+        else:
+            writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
+        if type(writer) is not state.TreePickler and not (is_contents and state.is_flat(current)):
             writer.persistent_id = references.persistent_id  # type: ignore[method-assign]
         try:
             writer.dump(current)
@@ -277,18 +288,20 @@ class Restorer:
             raise
         except Exception:  # noqa: BLE001  it is larger, or a user's __reduce__ raises an error
             return False
+        file.add_buffers(left_out)
         if file.hash.digest() != piece.digest:
             return False
         self._keep(number, dict(enumerate(references.contained.values())))
         return True
 
     def _load(self, number: int) -> Any:
-        data = self._pieces[number].data
-        if data is None:
+        piece = self._pieces[number]
+        if piece.data is None:
             raise ValueError(
                 "it is large, no function names it, and the import on this node makes another value"
             )
-        reader = _PieceUnpickler(data, self)
+        numbers = piece.buffers if isinstance(piece, ArrayPiece) else ()
+        reader = _PieceUnpickler(piece.data, buffers.get_buffers(numbers), self)
         value = reader.load()
         self._keep(number, reader.load())
         return value
@@ -362,8 +375,8 @@ class Restorer:
 
 
 class _PieceUnpickler(pickle.Unpickler):
-    def __init__(self, data: bytes, restorer: Restorer) -> None:
-        super().__init__(io.BytesIO(data))
+    def __init__(self, data: bytes, own_buffers: list[memoryview], restorer: Restorer) -> None:
+        super().__init__(io.BytesIO(data), buffers=own_buffers)
         self._restorer = restorer
 
     def persistent_load(self, reference: int | str) -> Any:

@@ -79,11 +79,27 @@ class PickledPiece(NamedTuple):
     """Whether :class:`TreePickler` has made it."""
 
 
+class ArrayPiece(NamedTuple):
+    """A piece with large arrays, whose memory is outside the pickle (``arrays.py``).
+
+    It is a class of its own, so that all other pieces load in versions that do not know it.
+    """
+
+    data: bytes | None
+    size: int
+    digest: bytes
+    """Of the pickle, followed by its buffers."""
+    buffers: Sequence[int]
+    """The numbers of its buffers (``buffers.py``)."""
+    replaces_import: bool
+    """Whether it replaces an equal object that the import has made, to free its memory."""
+
+
 class ModulesState(NamedTuple):
     """The state of all modules that are sent."""
 
     nodes: Sequence[ObjectNode]
-    pieces: Sequence[PickledPiece]
+    pieces: Sequence[PickledPiece | ArrayPiece]
 
 
 def get_entries(form: int, value: Any) -> list[tuple[Any, Any]]:
@@ -177,6 +193,12 @@ class PieceFile:
             self.chunks.append(bytes(data))
         else:
             self.chunks = None
+
+    def add_buffers(self, buffers: Sequence[memoryview]) -> None:
+        """Add memory that is outside the pickle to the size and the digest."""
+        for buffer in buffers:
+            self.size += buffer.nbytes
+            self.hash.update(buffer)
 
 
 class TreePickler(pickle.Pickler):

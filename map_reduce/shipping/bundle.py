@@ -28,12 +28,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from map_reduce.errors import FunctionError
-from map_reduce.pickling import arrival, classes, markers, process_settings, rebuild
+from map_reduce.pickling import arrival, buffers, classes, markers, process_settings, rebuild
+from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
-from map_reduce.pickling.pickler import BY_VALUE, DeferredCall, Pickler
+from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.shipping import bytecode, monkeypatches, script
 from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.shipping.modules import ModuleSources
@@ -119,6 +120,7 @@ def pickle_with_bundle(
         shared = None
     if shared == frozenset():
         return pickled
+    pickled = b""  # it can be large
     return _build_pickle(value, BundleBuilder(bytes_max, shared, chained), private)
 
 
@@ -126,15 +128,13 @@ def _build_pickle(value: Any, builder: BundleBuilder, private: bool) -> bytes:
     markers.register_members(sys.modules["__main__"])  # items can contain them
     pickled = builder.pickle_functions(value)
     bundle = builder.build(private)
-    if not builder.sharing:
-        return _prepend_bundle(pickle.dumps(bundle, PROTOCOL), pickled)
-    pickled = builder.pickle_with_shared_objects(value)
-    return _prepend_bundle(pickle.dumps(bundle, PROTOCOL), pickled, arrival.arrive_sharing)
+    arrive = arrival.arrive
+    if builder.sharing:
+        pickled, arrive = builder.pickle_with_shared_objects(value), arrival.arrive_sharing
+    return builder.pack(_prepend_bundle(pickle.dumps(bundle, PROTOCOL), pickled, arrive))
 
 
-def _prepend_bundle(
-    bundle: bytes, pickled: bytes, arrive: Callable[..., None] = arrival.arrive
-) -> bytes:
+def _prepend_bundle(bundle: bytes, pickled: bytes, arrive: Callable[..., None]) -> bytes:
     """Return a pickle that calls ``arrive(bundle)``, drops the result, and goes on as ``pickled``.
 
     Nothing in the first part is memoized, so the memo numbers in the second part stay right.
@@ -211,6 +211,8 @@ class BundleBuilder:
         self._names: set[str] = set()  # in the code that is sent by value
         self._snapshot: module_state.Snapshot | None = None
         self._memo: Any = None  # of the pickle of the functions
+        self._buffers: list[memoryview] = []  # of that pickle
+        self._nested_buffers: list[memoryview] = []  # of the pickles in the bundle
         self._is_in_snapshot = False
         self.markers = markers.MarkerRegistrar()
         self.sharing: list[tuple[Any, Any]] = []
@@ -223,10 +225,36 @@ class BundleBuilder:
             defining: the module that nodes make from this value, and that is still empty then.
         """
         with _FunctionsFile(self._taken_bytes, self._bytes_max) as file:
-            _TrackingPickler(file, self, defining).dump(value)
+            _TrackingPickler(file, self, defining, in_band=True).dump(value)
             data = file.getvalue()
         self._taken_bytes += len(data)
         return data
+
+    def _pickle_with_buffers(self, value: Any) -> bytes:
+        """Do what :meth:`pickle_value` does, and leave the memory of large arrays out."""
+        with _FunctionsFile(self._taken_bytes, self._bytes_max) as file:
+            pickler = self.pickler(file)
+            pickler.dump(value)
+            data = file.getvalue()
+        if self._taken_bytes + len(data) + pickler.buffer_bytes > self._bytes_max:
+            raise _too_large(self._bytes_max)
+        self._taken_bytes += len(data) + pickler.buffer_bytes
+        if not pickler.buffers:
+            return data
+        call = DeferredCall(buffers.load_nested, (data, self.add_buffers(pickler.buffers)))
+        return pickle.dumps(call, PROTOCOL)
+
+    def add_buffers(self, added: Sequence[memoryview], /) -> Sequence[int]:
+        """Send the buffers of a pickle in the bundle, and return their numbers."""
+        self._nested_buffers += added
+        return range(len(self._nested_buffers) - len(added), len(self._nested_buffers))
+
+    def pack(self, pickled: bytes) -> bytes:
+        """Return the finished pickle of the functions together with all buffers."""
+        sent = [*self._nested_buffers, *self._buffers]
+        if sent and len(pickled) + sum(buffer.nbytes for buffer in sent) > self._bytes_max:
+            raise _too_large(self._bytes_max)
+        return buffers.pack(pickled, sent, first=len(self._nested_buffers))
 
     def pickle_functions(self, value: Any) -> bytes:
         """Pickle the functions of the job, and note what they need."""
@@ -234,6 +262,7 @@ class BundleBuilder:
             pickler = self.pickler(file)
             pickler.dump(value)
             self._memo, self._taken_bytes = pickler.memo, file.tell()
+            self._buffers = pickler.buffers
             return file.getvalue()
 
     def pickle_with_shared_objects(self, value: Any) -> bytes:
@@ -245,7 +274,7 @@ class BundleBuilder:
             pickler = self.pickler(file)
             pickler.memo = {id(item): (at, item) for at, (item, _) in enumerate(self.sharing)}
             pickler.dump(value)
-            pickled = file.getvalue()
+            pickled, self._buffers = file.getvalue(), pickler.buffers
         calls = (
             _encode_call(arrival.get_shared_object, _encode_reference(reference))
             for _, reference in self.sharing
@@ -253,7 +282,7 @@ class BundleBuilder:
         memoized = b"".join(call + pickle.MEMOIZE + pickle.POP for call in calls)
         return pickled[:2] + memoized + pickled[2:]
 
-    def pickler(self, file: Any) -> Pickler:
+    def pickler(self, file: Any) -> ArrayPickler:
         """Return a pickler that notes what it sends by name."""
         return _TrackingPickler(file, self, "")
 
@@ -404,7 +433,7 @@ class BundleBuilder:
         """Return one pickle of these values or, if that is impossible, several without those that
         cannot be pickled."""
         try:
-            return [self.pickle_value(values)]
+            return [self._pickle_with_buffers(values)]
         except MemoryError:
             raise
         except Exception:  # noqa: BLE001  code that misses the value raises a NameError
@@ -604,11 +633,11 @@ def _is_declared_after(value: Any, other: script.ScriptStatement) -> bool:
     return statement is not None and statement.place > other.place
 
 
-class _TrackingPickler(Pickler):
+class _TrackingPickler(ArrayPickler):
     """A pickler that reports the objects that are sent by name to a :class:`BundleBuilder`."""
 
-    def __init__(self, file: Any, builder: BundleBuilder, defining: str) -> None:
-        super().__init__(file, protocol=PROTOCOL)
+    def __init__(self, file: Any, builder: BundleBuilder, defining: str, in_band: bool = False) -> None:
+        super().__init__(file, in_band)
         self._builder = builder
         self._defining = defining
         self._process_reducers = process_object_reducers()

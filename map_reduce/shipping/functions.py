@@ -16,8 +16,8 @@ from map_reduce.shipping.items import pickle_by_value
 from map_reduce.shipping.unpicklable import advice_for_function, find_unpicklable, pickling_error
 from map_reduce.shipping.unused_attributes import drop_unused_attributes
 
-FUNCTIONS_BYTES_MAX = 1 << 30
-"""Largest size of the functions, which every worker process holds in memory."""
+FUNCTIONS_BYTES_MAX = 4 << 30
+"""Largest size of the functions, which the script holds in memory while it submits them."""
 
 _ROLES = ("map", "reduce", "combine", "sort", "sort_values", "save_as")
 

@@ -11,12 +11,13 @@ import os
 import pickle
 import sys
 import types
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from map_reduce.pickling import classes as pickling_classes
 from map_reduce.pickling import introspection, markers, ownership, state, unsent
+from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
 from map_reduce.pickling.introspection import (
     dispatch_implementations,
@@ -26,8 +27,8 @@ from map_reduce.pickling.introspection import (
 )
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
-from map_reduce.pickling.pickler import Pickler, replaced_original
-from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
+from map_reduce.pickling.pickler import replaced_original
+from map_reduce.pickling.state import KEEP, ArrayPiece, ObjectNode, PickledPiece, PieceReference
 from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.util.lazy import LazyModule
 
@@ -47,6 +48,8 @@ TABLE_ENTRIES = 10_000
 ATOM_BYTES_MAX = 4096
 LARGE_BYTES = 16 << 20
 """Of a larger value that no function names, only a digest is sent."""
+REPLACED_BYTES_MIN = 16 << 20
+"""If an import makes larger arrays again in a worker, the shared ones replace them."""
 
 _PLAIN_CLASSES = (types.SimpleNamespace, functools.singledispatchmethod)
 
@@ -58,8 +61,11 @@ _PROCESS_PACKAGES = frozenset(
 class DependencyCollector(Protocol):
     """Collects the modules and the code on which the recorded objects depend."""
 
-    def pickler(self, file: Any) -> Pickler:
+    def pickler(self, file: Any) -> ArrayPickler:
         """Return a pickler that notes the modules that it refers to."""
+
+    def add_buffers(self, buffers: Sequence[memoryview], /) -> Sequence[int]:
+        """Send the buffers of a pickle, and return their numbers."""
 
     def add_source(self, name: str) -> bool:
         """Send a module, and return whether workers make it from its source."""
@@ -238,7 +244,11 @@ class Snapshot:
         for reference in used:
             if isinstance(reference, tuple):
                 exported[reference[0]].append(reference[1])
-        pieces = []
+        pieces: list[PickledPiece | ArrayPiece] = []
+        picklers = [writer.pickler for writer in self._writers]
+        views = Counter(
+            address for of in picklers if isinstance(of, ArrayPickler) for address in of.allocations
+        )
         for number, (file, pickler, references, size, digest) in enumerate(self._writers):
             data = None
             if number in needed or size <= min(left, spare_bytes):
@@ -248,7 +258,12 @@ class Snapshot:
                 pickler.persistent_id = _no_persistent_id  # type: ignore[method-assign]
                 pickler.dump({index: contained[index] for index in indexes})
                 data = None if file.chunks is None else b"".join(file.chunks)
-            pieces.append(PickledPiece(data, size, digest, type(pickler) is state.TreePickler))
+            if isinstance(pickler, ArrayPickler) and pickler.buffers:
+                numbers = () if data is None else self._collector.add_buffers(pickler.buffers)
+                replaces = data is not None and _can_replace_import(pickler, views)
+                pieces.append(ArrayPiece(data, size, digest, numbers, replaces))
+            else:
+                pieces.append(PickledPiece(data, size, digest, type(pickler) is state.TreePickler))
         return state.ModulesState([*self._final_nodes(reached)], pieces)
 
     def _final_nodes(self, reached: set[int]) -> Iterator[ObjectNode]:
@@ -481,6 +496,7 @@ class Snapshot:
         finally:
             if defined is not None:
                 self._known[id(value)] = defined
+        file.add_buffers(pickler.buffers)
         number = len(self._writers)
         self._writers.append(_OpenPiece(file, pickler, references, file.size, file.hash.digest()))
         self._known.update((key, (number, at)) for at, key in enumerate(references.contained))
@@ -494,6 +510,16 @@ class Snapshot:
             if node.form == state.FUNCTION and node.detail[0] not in sys.stdlib_module_names
         )
         return {name for code in codes for name in _filled_on_demand(code)}
+
+
+def _can_replace_import(pickler: ArrayPickler, views: Counter[int]) -> bool:
+    """Whether a piece's arrays are large, and have no views, which would lose their link to them.
+
+    Args:
+        views: how many arrays of all pieces use each allocation.
+    """
+    is_large = pickler.buffer_bytes >= REPLACED_BYTES_MIN
+    return is_large and all(views[address] == 1 for address in pickler.allocations)
 
 
 def _no_persistent_id(value: Any) -> None:

@@ -64,18 +64,25 @@ def is_machine_low_on_memory() -> bool:
 
 
 def read_process_memory(pid: int) -> int:
-    """Return how many bytes of memory a process uses; 0 if unknown or it has ended."""
+    """Return how many bytes of memory a process uses; 0 if unknown or it has ended.
+
+    Mapped files on disk do not count: processes share them, and the kernel can drop their pages.
+    """
     try:
-        return read_resident_pages(f"/proc/{pid}/statm") * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, IndexError):
+        with open(f"/proc/{pid}/status", "rb", buffering=0) as file:
+            lines = file.readall().splitlines()
+    except OSError:
         return 0
+    sizes_kb = dict(line.split()[:2] for line in lines if line.endswith(b" kB"))
+    return (int(sizes_kb.get(b"VmRSS:", 0)) - int(sizes_kb.get(b"RssFile:", 0))) << 10
 
 
-def read_resident_pages(path: str = STATM) -> int:
-    """Return how many pages of memory a process uses; by default, this one."""
-    file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+def read_private_pages() -> int:
+    """Return how many pages of memory this process uses, without those of mapped files."""
+    file = os.open(STATM, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return int(os.read(file, 128).split(b" ", 2)[1])
+        _, resident, shared, _ = os.read(file, 128).split(b" ", 3)
+        return int(resident) - int(shared)
     finally:
         os.close(file)
 

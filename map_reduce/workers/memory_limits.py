@@ -48,8 +48,8 @@ class MemoryBound:
     def __enter__(self) -> MemoryBound:
         if self._bytes_max:
             self._before = resource.getrlimit(resource.RLIMIT_DATA)
-            self._set(2 * self._bytes_max)
-            self.check()
+            if not self.check():
+                self._set(2 * self._bytes_max)
         return self
 
     def __exit__(
@@ -67,17 +67,17 @@ class MemoryBound:
         """How long to wait until the next check."""
         return min(usual_s, CLOSE_CHECK_S) if self._is_close else usual_s
 
-    def check(self) -> None:
-        """Adjust the kernel's limit. Can be called from any thread."""
+    def check(self) -> bool:
+        """Adjust the kernel's limit; return whether it could. Can be called from any thread."""
         if not self._bytes_max:
-            return
+            return False
         with self._lock:
             if self._before is None:
-                return
+                return False
             try:
                 used, reserved = _in_use_and_reserved()
             except (OSError, MemoryError):
-                return  # no descriptor or no memory is free: the limit stays as it is
+                return False  # no descriptor or no memory is free: the limit stays as it is
             self._is_close = used > CLOSE_SHARE * self._bytes_max
             if used <= self._bytes_max:
                 self._stop_bytes = 0
@@ -85,6 +85,7 @@ class MemoryBound:
             elif not self._stop_bytes:
                 self._stop_bytes = reserved + SPARE_BYTES
                 self._set(self._stop_bytes)
+            return True
 
     def _set(self, size_bytes: int) -> None:
         assert self._before is not None

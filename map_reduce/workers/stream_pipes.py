@@ -14,7 +14,7 @@ import select
 import sys
 from pathlib import Path
 
-from map_reduce.pickling import STREAM_PATHS
+from map_reduce.pickling import STREAM_PATHS, buffers
 
 CHUNK_BYTES = 1 << 20
 
@@ -27,7 +27,8 @@ def are_needed(functions: bytes | Path) -> bool:
         return any(path.encode() in functions for path in STREAM_PATHS)
     overlap, data = max(map(len, STREAM_PATHS)), b""
     with contextlib.suppress(OSError), functions.open("rb") as file:  # loading reports the error
-        while chunk := file.read(CHUNK_BYTES):
+        end = buffers.find_buffers_in_file(file) or sys.maxsize
+        while chunk := file.read(min(CHUNK_BYTES, end - file.tell())):
             if are_needed(data := data[-overlap:] + chunk):
                 return True
     return False

@@ -24,6 +24,7 @@ from map_reduce.execution.batches import (
 )
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.profiler import as_reading
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.steps import StepFailure, StepLabel
@@ -76,7 +77,7 @@ class SplitCursor:
         """
         window = self._tracker.window
         self._clear_note()
-        for part in window.parts(self._batches, sizer):
+        for part in as_reading(window.parts(self._batches, sizer)):
             batch, values = part.batch, iter(part.batch.values)
             remainder = RemainingRecords(values)
             if not window.enter(part, remainder):
@@ -87,7 +88,7 @@ class SplitCursor:
             self._tracker.enter(
                 BatchProgress(self.records, len(batch.values), remainder, name, *sizes)
             )
-            yield keys, values
+            yield keys, as_reading(values)
             self._clear_note()
             given_back, self.bytes_in = window.leave()
             self.records += len(batch.values) - given_back

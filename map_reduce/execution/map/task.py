@@ -36,6 +36,7 @@ from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector
 from map_reduce.execution.map.wrappers import SkippingMap, TracingMap
+from map_reduce.execution.profiler import as_reading
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
@@ -113,7 +114,7 @@ class MapPhase:
         functions, context = self._functions, self._new_context()
         collector = SumTableCollector(context, counts=isinstance(functions.map, CountingMap))
         counter = TextCounter(functions, collector, self._spiller, self._tracker)
-        counter.run(read_text_chunks(self._work.split, self._block))
+        counter.run(as_reading(read_text_chunks(self._work.split, self._block)))
         return MappedSplit(collector.finish(), counter.records, counter.bytes_in)
 
     def _map_fast(self) -> MappedSplit:

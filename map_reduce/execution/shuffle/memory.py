@@ -3,7 +3,7 @@
 Measuring Python objects one by one would be too slow: a list of a million numbers can be 8 MB or
 40. But the kernel knows the memory of the whole process (``/proc/self/statm``), and reading that is
 quick. So code that fills memory reads it regularly. Without such a file, allocated objects are
-counted.
+counted. Mapped files, such as the large arrays of the functions, are shared and do not count.
 
 Freed memory does not all go back to the system: gaps between remaining objects are only reused for
 new ones, and user code can hold much memory itself. A process that is over its limit even after it
@@ -29,7 +29,7 @@ from map_reduce.util.machine import (
     STATM,
     is_machine_low_on_memory,
     memory_bytes,
-    read_resident_pages,
+    read_private_pages,
 )
 from map_reduce.util.native import bytes_of_tables
 
@@ -225,7 +225,7 @@ def choose_memory_probe() -> Callable[[], int]:
     if not os.path.exists(STATM):
         return lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
     page = os.sysconf("SC_PAGE_SIZE")
-    return lambda: read_resident_pages() * page
+    return lambda: read_private_pages() * page
 
 
 @functools.cache

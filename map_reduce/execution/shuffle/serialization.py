@@ -21,6 +21,7 @@ An iterator can be read only once, so only :func:`dumps` reads it, when it is wr
 from __future__ import annotations
 
 import pickle
+from collections.abc import Sequence
 from typing import Any, BinaryIO
 
 from map_reduce.errors import FunctionError, MapReduceError
@@ -84,14 +85,18 @@ def load(
     data: bytes | memoryview | BinaryIO,
     description: str,
     kind: type[MapReduceError] = FunctionError,
+    buffers: Sequence[memoryview] | None = None,
 ) -> Any:
-    """Unpickle ``data``, or the next pickle in a file. ``description`` describes it in messages.
+    """Unpickle ``data``, or the next pickle in a file. ``description`` describes it in messages,
+    and ``buffers`` are those that it has left out.
 
     Raises:
         kind: the data does not unpickle in this process.
     """
     try:
-        return pickle.loads(data) if isinstance(data, bytes | memoryview) else pickle.load(data)
+        if isinstance(data, bytes | memoryview):
+            return pickle.loads(data, buffers=buffers)
+        return pickle.load(data, buffers=buffers)
     except ModuleNotFoundError as error:
         raise kind(
             f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "

@@ -8,6 +8,7 @@ slow it down. The simulator of jobs has its own fetcher.
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -96,6 +97,7 @@ class NodeInputFetcher:
         self._scratch = scratch
         self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
         self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
+        self._functions_locks: dict[str, threading.Lock] = {}  # by job
 
     def _job_folder(self, job_id: str) -> Path:
         """The folder for everything that is fetched for a job or a check. It belongs to this node
@@ -131,6 +133,7 @@ class NodeInputFetcher:
             attempt for attempt in tuple(self._attempts_with_folder) if attempt.job_id == job_id
         ]:
             self._attempts_with_folder.discard(attempt)
+        self._functions_locks.pop(job_id, None)
         if job_id in self._jobs_with_folder:
             self._jobs_with_folder.discard(job_id)
             remove(self._job_folder(job_id))
@@ -203,13 +206,12 @@ class NodeInputFetcher:
         if order.functions.ref is None:
             return None
         path = self._functions_path(order.attempt.job_id)
-        if path.exists():
-            return path
-        folder = self._make_folder(order)
-        fetched = self._blocks.fetch(order.functions.ref, folder / "functions")
-        if fetched.parent == folder:  # not this node's own copy of the block
-            fetched = fetched.replace(path)  # simultaneous fetches write equal files
-        return fetched
+        # One fetch at a time: workers share large arrays only if they map the very same file.
+        with self._functions_locks.setdefault(order.attempt.job_id, threading.Lock()):
+            if not path.exists():
+                unfinished = self._make_folder(order) / "functions"
+                self._blocks.fetch(order.functions.ref, unfinished).replace(path)
+        return path
 
     def _functions_path(self, job_id: str) -> Path:
         return self._job_folder(job_id) / "functions"

@@ -32,12 +32,14 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.error_text import sanitize_text
-from map_reduce.execution.functions import LoadedFunctions, start_job
+from map_reduce.execution.functions import LoadedFunctions, open_functions, start_job
 from map_reduce.execution.profiler import (
     PROFILE_INTERVAL_S,
     SAMPLE_INTERVAL_S,
+    Activity,
     Profile,
-    UserTimeSampler,
+    TimeSampler,
+    start_timer,
 )
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
@@ -132,7 +134,7 @@ class WorkerProcess:
         self._waiting: dict[int, list[Run]] = {}
         self._running: Run | None = None
         self._tracker = ProgressTracker()
-        self._watch = UserTimeSampler(0.0)
+        self._watch = TimeSampler()
         self._memory_limit = MemoryBound(0)
         self._main = threading.get_ident()
         self._output = OutputMarker()
@@ -143,6 +145,7 @@ class WorkerProcess:
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
+        timer = start_timer()
         leftovers: Leftovers | None = None
         while True:
             run = _claim(self._inbox.get())
@@ -154,10 +157,7 @@ class WorkerProcess:
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
-            self._tracker, self._watch = (
-                ProgressTracker(),
-                UserTimeSampler(time.monotonic(), profile),
-            )
+            self._tracker, self._watch = ProgressTracker(), TimeSampler(timer, profile)
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
             if self._run(run, leftovers):
@@ -180,6 +180,7 @@ class WorkerProcess:
             order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
             self._memory_limit = MemoryBound(mb_max)
             bound = spill_threshold(mb_max, self._limits.slots)
+            pickled = open_functions(run.local.functions) if self._functions is None else None
             with self._memory_limit:
                 if self._functions is None:
                     if compiled is not None:
@@ -188,7 +189,7 @@ class WorkerProcess:
                     self._output.mark(LOADING)
                     known = len(sys.modules)
                     try:
-                        self._functions = start_job(order, run.local.functions)
+                        self._functions = start_job(order, pickled)
                     finally:
                         self._output.mark(LOADED)
                         self._stdout_bytes_at_load = self._output.stdout_bytes
@@ -197,8 +198,7 @@ class WorkerProcess:
                 gauge = MemoryGauge(bound)
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
-                if watch.profile is not None:
-                    watch.profile.begin()
+                watch.begin(time.monotonic())
                 outcome, path = run_attempt(*arguments, small)
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome, path = describe_exception(error, run.order.attempt, self._node, mb_max), None
@@ -313,15 +313,18 @@ def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:
     return write
 
 
-def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: UserTimeSampler) -> Outcome:
+def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSampler) -> Outcome:
     """Add the time that the attempt took, if the outcome has counts."""
     if isinstance(outcome, MapOutput | ReduceOutput):
+        watch.add_timer_samples()
         counts = msgspec.structs.replace(
             outcome.counts,
             user_s=cpu_s,
             wall_s=wall_s,
-            watched_s=watch.watched_s,
-            in_user_code_s=watch.in_user_code_s,
+            watched_s=sum(watch.seconds.values()),
+            in_user_code_s=watch.seconds[Activity.USER_CODE],
+            reading_s=watch.seconds[Activity.READING],
+            grouping_s=watch.seconds[Activity.GROUPING],
         )
         outcome = msgspec.structs.replace(outcome, counts=counts)
         if watch.profile is not None:

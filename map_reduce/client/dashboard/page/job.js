@@ -228,7 +228,8 @@ function drawSlow(about) {
 
 function drawCost({ report, explanation, progress, memory, over }) {
   const figure = (name, value, note) => h("div", {}, h("dt", {}, name), h("dd", {}, value, note && h("small", {}, note)));
-  const share = report.user_code_share;
+  const shares = [[report.reading_share, "reading"], [report.user_code_share, "in your functions"], [report.grouping_share, "grouping"]]
+    .filter(([share]) => share !== null).map(([share, name]) => `${Math.round(share * 100)} % ${name}`).join(", ");
   const told = over || report.attempts > 0; // the master adds them up now and then
   const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} × one core`;
   return [
@@ -240,7 +241,7 @@ function drawCost({ report, explanation, progress, memory, over }) {
       told && figure("shuffled", size(report.shuffled_bytes)),
       memory > 0 && figure("memory", size(memory), "of all workers, at most"),
       told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "all fitted in memory"),
-      told && figure("processor time", time(report.cpu_s), share !== null && `${Math.round(share * 100)} % in your functions`),
+      told && figure("processor time", time(report.cpu_s), shares !== "" && shares),
       told && figure("attempts repeated", count(report.repeated), `of ${count(report.attempts)}`)),
     explanation.advice.length > 0 && h("ul", { class: "advice" }, explanation.advice.map((line) => h("li", {}, line))),
   ];
