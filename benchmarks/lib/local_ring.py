@@ -21,13 +21,13 @@ def command(env: Mapping[str, str], *arguments: str) -> str:
 
 
 @contextlib.contextmanager
-def running_ring(env: Mapping[str, str]) -> Iterator[None]:
+def running_ring(env: Mapping[str, str], nodes: int = NODES, *options: str) -> Iterator[None]:
     """Run a ring; clients with the same ``env`` find it, because that names the cluster file."""
-    command(env, "cluster", "--nodes", str(NODES), "--detach")
+    command(env, "cluster", "--nodes", str(nodes), "--detach", *options)
     pids = node_pids(env)
     try:
-        if len(pids) != NODES:
-            raise RuntimeError(f"asked for {NODES} nodes, and status shows {len(pids)}")
+        if len(pids) != nodes:
+            raise RuntimeError(f"asked for {nodes} nodes, and status shows {len(pids)}")
         yield
     finally:
         try:

@@ -142,7 +142,9 @@ def user_code_share(figures: Figures) -> float | None:
 def _library_share(figures: Figures, seconds: float) -> float | None:
     """Return the share of reading or grouping; None if unknown, as in jobs of earlier versions."""
     measured_s = figures.reading_s + figures.in_user_code_s + figures.grouping_s
-    if figures.watched_s < SAMPLED_S_MIN or not math.isclose(measured_s, figures.watched_s, rel_tol=0.01):
+    if figures.watched_s < SAMPLED_S_MIN or not math.isclose(
+        measured_s, figures.watched_s, rel_tol=0.01
+    ):
         return None
     return seconds / figures.watched_s
 

@@ -67,10 +67,10 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.pickling.buffers import without_buffers
 from map_reduce.records.record import Birth
 from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
-from map_reduce.pickling.buffers import without_buffers
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.lazy import LazyLogger, LazyModule

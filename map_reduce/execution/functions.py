@@ -54,7 +54,9 @@ class LoadedFunctions(NamedTuple):
     growth_bytes_max: int | None = None
 
 
-def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0, own_buffers: Sequence[memoryview] = ()) -> LoadedFunctions:
+def load_functions(
+    pickled: bytes | BinaryIO, memory_mb_max: int = 0, own_buffers: Sequence[memoryview] = ()
+) -> LoadedFunctions:
     """Unpickle (map, reduce, combine or None, sorts, sort_values, save_as).
 
     Args:

@@ -39,6 +39,9 @@ TIMER_INTERVAL_S = 0.005
 
 PROFILE_INTERVAL_S = 0.01
 
+WAIT_S_MIN = 0.001
+"""A shorter wait at the end of an attempt is not measured, which would slow down tiny tasks."""
+
 DEPTH_MAX = 50
 
 NAME_CHARACTERS_MAX = 100
@@ -126,8 +129,12 @@ class Timer(Protocol):
     def take_samples(self) -> Iterator[tuple[Activity, float]]:
         """Yield the activity and the seconds of each new sample."""
 
-    def read_busy_s(self) -> float:
-        """Return for how long the thread has run, or has been ready to run."""
+    def read_busy_s(self, *, quickly: bool = False) -> float:
+        """Return for how long the thread has run, or has been ready to run.
+
+        Args:
+            quickly: take the time in which it was ready from the last call without this argument.
+        """
 
 
 class SignalTimer:
@@ -145,8 +152,8 @@ class SignalTimer:
             activity = Activity.READING if is_reading else find_activity(files)
             yield activity, intervals * TIMER_INTERVAL_S
 
-    def read_busy_s(self) -> float:
-        if threading.get_native_id() != self._thread:  # the file would slow down tiny tasks
+    def read_busy_s(self, *, quickly: bool = False) -> float:
+        if not quickly:
             self._queued_s = self._read_queued_s()
         return time.clock_gettime(self._clock) + self._queued_s
 
@@ -171,13 +178,21 @@ class TimeSampler:
 
     Args:
         profile: adds up the time of each function, if given.
+        waits_in: that of the previous attempt.
 
     Attributes:
         seconds: the time of each activity.
+        waits_in: the activity in which the thread was last seen waiting, if any.
     """
 
-    def __init__(self, timer: Timer | None = None, profile: Profile | None = None) -> None:
+    def __init__(
+        self,
+        timer: Timer | None = None,
+        profile: Profile | None = None,
+        waits_in: Activity | None = None,
+    ) -> None:
         self.profile = profile
+        self.waits_in = waits_in
         self.seconds = dict.fromkeys(Activity, 0.0)
         self._timer = timer
         self._sampled_s: float | None = None  # None until the attempt begins
@@ -192,7 +207,7 @@ class TimeSampler:
         if self._timer is not None:
             for _ in self._timer.take_samples():
                 continue
-            self._busy_s = self._timer.read_busy_s()
+            self._busy_s = self._timer.read_busy_s(quickly=True)
         self._sampled_s = now_s
 
     def sample(self, frame: FrameType | None, now_s: float) -> None:
@@ -202,18 +217,35 @@ class TimeSampler:
         elapsed_s, self._sampled_s = now_s - self._sampled_s, now_s
         if self.profile is not None and (frames := running_user_frames(frame)):
             self.profile.add(frames, elapsed_s)
-        if self._timer is not None:
-            before_s, self._busy_s = self._busy_s, self._timer.read_busy_s()
-            elapsed_s = max(0.0, elapsed_s - (self._busy_s - before_s))
-        files = [each.f_code.co_filename for each in _list_frames(frame)]
-        self.seconds[find_activity(files)] += elapsed_s
-        self.add_timer_samples()
+        activity = find_activity([each.f_code.co_filename for each in _list_frames(frame)])
+        if self._timer is None:
+            self.seconds[activity] += elapsed_s
+            return
+        waited_s = self._measure_wait(self._timer, elapsed_s)
+        self.seconds[activity] += waited_s
+        if waited_s > elapsed_s / 2:
+            self.waits_in = activity
+        self._add_samples(self._timer)
 
-    def add_timer_samples(self) -> None:
-        """Add the processor time that was sampled since the last call."""
-        if self._timer is not None:
-            for activity, seconds in self._timer.take_samples():
-                self.seconds[activity] += seconds
+    def end(self, now_s: float) -> None:
+        """Stop measuring. A wait since the last sample counts for :attr:`waits_in`, because many
+        attempts are shorter than the time between two samples."""
+        sampled_s, self._sampled_s = self._sampled_s, None
+        if self._timer is None or sampled_s is None:
+            return
+        self._add_samples(self._timer)
+        ran_s = self._timer.read_busy_s(quickly=True) - self._busy_s
+        if self.waits_in is not None and now_s - sampled_s - ran_s > WAIT_S_MIN:
+            self.seconds[self.waits_in] += self._measure_wait(self._timer, now_s - sampled_s)
+
+    def _measure_wait(self, timer: Timer, elapsed_s: float) -> float:
+        """Return how much of the time since the last sample the thread was not busy."""
+        before_s, self._busy_s = self._busy_s, timer.read_busy_s()
+        return max(0.0, elapsed_s - (self._busy_s - before_s))
+
+    def _add_samples(self, timer: Timer) -> None:
+        for activity, seconds in timer.take_samples():
+            self.seconds[activity] += seconds
 
 
 class Profile:

@@ -28,7 +28,7 @@ from map_reduce.errors import ConfigError, shortened
 from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 from map_reduce.pipeline import plan, steps
-from map_reduce.pipeline.plan import Feed, ItemOperation, StageOutput, PipelinePlan, PlannedStage
+from map_reduce.pipeline.plan import Feed, ItemOperation, PipelinePlan, PlannedStage, StageOutput
 from map_reduce.util.redaction import redact_links
 
 FUSED_MAX = 100

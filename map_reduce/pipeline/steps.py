@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from map_reduce.pipeline.plan import ItemKey, JoinKind, ItemOperation
+from map_reduce.pipeline.plan import ItemKey, ItemOperation, JoinKind
 
 
 class SourceFacts(Protocol):

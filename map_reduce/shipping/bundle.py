@@ -636,7 +636,9 @@ def _is_declared_after(value: Any, other: script.ScriptStatement) -> bool:
 class _TrackingPickler(ArrayPickler):
     """A pickler that reports the objects that are sent by name to a :class:`BundleBuilder`."""
 
-    def __init__(self, file: Any, builder: BundleBuilder, defining: str, in_band: bool = False) -> None:
+    def __init__(
+        self, file: Any, builder: BundleBuilder, defining: str, in_band: bool = False
+    ) -> None:
         super().__init__(file, in_band)
         self._builder = builder
         self._defining = defining

@@ -1,17 +1,21 @@
 """The profiler recognises the frames of user code, and adds up their time."""
 
 import codecs
+import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
 
 from map_reduce.execution.map import mapper
-from map_reduce.execution.profiler import UserTimeSampler, running_user_frames
+from map_reduce.execution.profiler import Activity, TimeSampler, find_activity, running_user_frames
 from map_reduce.execution.shuffle import partitions
+from map_reduce.util.native import compiled
 
 OURS = mapper.__file__
 READY_MADE = OURS.replace("execution/map/mapper.py", "reducers.py")
+READER = OURS.replace("execution/map/mapper.py", "readers/csv_rows.py")
+HELPER = OURS.replace("execution/map/mapper.py", "pickling/pickler.py")
 LIBRARY = codecs.__file__
 INSTALLED = LIBRARY.replace("codecs.py", "site-packages/tool.py")
 USERS = "/home/me/job.py"
@@ -62,9 +66,62 @@ def test_real_frames():
     assert all(seen)
 
 
-def test_each_sample_counts_the_time_since_the_last():
-    watch = UserTimeSampler(10.0)
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ([OURS, READER], Activity.READING),
+        ([OURS, READER, INSTALLED, LIBRARY], Activity.READING),
+        ([OURS, HELPER], Activity.GROUPING),
+        ([OURS, LIBRARY], Activity.GROUPING),
+        ([OURS, USERS, HELPER], Activity.USER_CODE),
+        ([INSTALLED, LIBRARY], Activity.USER_CODE),
+    ],
+)
+def test_the_activity_follows_from_the_frames(files, expected):
+    assert find_activity(files[::-1]) is expected
+
+
+def test_without_a_timer_each_sample_counts_the_time_since_the_last():
+    watch = TimeSampler()
+    watch.sample(frame(OURS, USERS), 9.0)
+    watch.begin(10.0)
     watch.sample(frame(OURS, USERS), 10.5)
-    watch.sample(None, 13.5)
-    watch.sample(frame(OURS, USERS), 14.0)
-    assert (watch.watched_s, watch.in_user_code_s) == (4.0, 1.0)
+    watch.sample(frame(OURS), 13.5)
+    watch.sample(frame(OURS, READER), 15.5)
+    assert [*watch.seconds.values()] == [2.0, 0.5, 3.0]
+
+
+def test_with_a_timer_the_watcher_counts_only_waiting():
+    samples = [[(Activity.GROUPING, 9.0)], [(Activity.READING, 0.25)], []]
+    busy_s = [5.0, 5.25, 5.25, 5.25]
+    timer = SimpleNamespace(
+        take_samples=lambda: samples.pop(0), read_busy_s=lambda **_: busy_s.pop(0)
+    )
+    watch = TimeSampler(timer)
+    watch.begin(10.0)
+    watch.sample(frame(OURS, USERS), 11.0)
+    assert [*watch.seconds.values()] == [0.25, 0.75, 0.0]
+    watch.end(11.5)
+    assert [*watch.seconds.values()] == [0.25, 1.25, 0.0], "it went on waiting there"
+
+
+SAMPLED_SCRIPT = """
+import time
+from map_reduce.execution.profiler import Activity, TimeSampler, as_reading, start_timer
+
+watch = TimeSampler(start_timer())
+watch.begin(0.0)
+compiled_work = map(sum, [range(100_000)] * 1_000_000)
+for items in (as_reading(compiled_work), compiled_work):
+    end_s = time.thread_time() + 0.2
+    while time.thread_time() < end_s:
+        next(items)
+watch.end(1.0)
+print(watch.seconds[Activity.READING], watch.seconds[Activity.USER_CODE])
+"""
+
+
+@pytest.mark.skipif(compiled is None or sys.platform != "linux", reason="there is no timer")
+def test_the_timer_sees_into_compiled_code():
+    output = subprocess.check_output([sys.executable, "-c", SAMPLED_SCRIPT], text=True)
+    assert [*map(float, output.split())] == pytest.approx([0.2, 0.2], abs=0.08)

@@ -7,10 +7,10 @@ import threading
 import pytest
 
 from map_reduce.client.cluster.jobs import list_cluster_jobs
-from map_reduce.client.explain import Sizes
+from map_reduce.client.explain import Sizes, explain_measured
 from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.errors import ConfigError, InputTypeError
-from map_reduce.messages import Spread
+from map_reduce.messages import Figures, Spread
 
 pytestmark = pytest.mark.long
 
@@ -70,9 +70,31 @@ def test_the_share_of_user_code_is_seen(server):
     job.result()
     report = job.report
     assert report.user_code_share > 0.8
+    assert report.reading_share + report.user_code_share + report.grouping_share == pytest.approx(1)
+    assert f"% reading, {report.user_code_share:.0%} in your functions, " in str(report)
     assert report.cpu_s < report.time_s, "it slept"
     assert report.time_s >= 0.5
     assert report.speed_up == report.cpu_s / report.time_s
+
+
+@pytest.mark.parametrize(
+    ("figures", "shares", "advice"),
+    [
+        (
+            Figures(9.0, 10.0, 1.0, reading_s=7.0, grouping_s=2.0),
+            (0.7, 0.1, 0.2),
+            "reading takes 70%",
+        ),
+        (Figures(9.0, 10.0, 8.0), (None, 0.8, None), "your functions take 80%"),  # an old history
+    ],
+)
+def test_the_advice_names_the_activity_with_most_time(server, figures, shares, advice):
+    job = server.startup(["a"], words, count)
+    job.result()
+    explanation = explain_measured(figures, server.record(job.id)._progress, combines=None)
+    seen = explanation.reading_share, explanation.user_code_share, explanation.grouping_share
+    assert seen == shares
+    assert [line[: len(advice)] for line in explanation.advice] == [advice]
 
 
 def test_no_share_is_reported_for_a_job_that_is_too_short(server):

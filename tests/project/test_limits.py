@@ -146,7 +146,7 @@ def test_functions_that_are_too_large_are_refused_before_they_are_copied() -> No
     def looks_up(key: int, value: int) -> list[tuple[int, int]]:
         return [(key, large[value])]
 
-    with at_most(100), pytest.raises(FunctionError, match="take more than 1024 MiB"):
+    with at_most(100), pytest.raises(FunctionError, match="take more than 4096 MiB"):
         pickle_functions(Job(looks_up, first))
 
 

@@ -157,7 +157,8 @@ class WorkerProcess:
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
-            self._tracker, self._watch = ProgressTracker(), TimeSampler(timer, profile)
+            watch = TimeSampler(timer, profile, self._watch.waits_in)
+            self._tracker, self._watch = ProgressTracker(), watch
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
             if self._run(run, leftovers):
@@ -206,6 +207,7 @@ class WorkerProcess:
         if trace is not None:
             trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
+        watch.end(began_s + wall_s)
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         recycle = _flush() or leftovers.reason_to_recycle() or self._reason_to_recycle(outcome)
         self._output.warn_of_overwriting()
@@ -316,7 +318,6 @@ def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:
 def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSampler) -> Outcome:
     """Add the time that the attempt took, if the outcome has counts."""
     if isinstance(outcome, MapOutput | ReduceOutput):
-        watch.add_timer_samples()
         counts = msgspec.structs.replace(
             outcome.counts,
             user_s=cpu_s,
