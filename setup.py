@@ -7,11 +7,11 @@ it, and does the same work in Python (map_reduce/util/native.py).
 from setuptools import Extension, setup
 
 PARTS = (
-    *("cells", "column_groups", "scan_arrow", "scan_json", "scan_text"),
-    *("allocator", "collect", "dicts", "lines", "lists", "lookup", "maps", "pairs", "pickles"),
-    *("csv_parser", "rows", "text_cache"),
-    *("support", "table", "table_type"),
-    *("dates", "keys", "shared_texts", "values"),
+    *("allocator", "cells", "collect", "column_groups", "csv_parser", "dates"),
+    *("dicts", "keys", "lines", "lists", "lookup", "maps"),
+    *("pairs", "pickles", "rows", "sampler", "scan_arrow", "scan_json"),
+    *("scan_text", "shared_texts", "support", "table", "table_type", "text_cache"),
+    *("values"),
 )
 
 HEADERS = ("csv_cells", "numbering", "opcodes", "words")

@@ -19,10 +19,11 @@
 #include "maps.h"
 #include "pairs.h"
 #include "rows.h"
+#include "sampler.h"
 #include "table_type.h"
 
 /* Increase this when the arguments or results of a function change; util/native.py accepts no other version. */
-#define VERSION 15
+#define VERSION 16
 
 static int
 init_module(PyObject *module)
@@ -33,6 +34,7 @@ init_module(PyObject *module)
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
     failed = failed || add_columns(module) < 0;
+    failed = failed || add_sampler(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;
 }

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns
 
-VERSION = 15
+VERSION = 16
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -235,6 +235,17 @@ class Compiled(CompiledColumns, Protocol):
         """Ask the system for huge pages for the small objects that are made from now on, or no
         longer. They save up to a tenth of the processor time of a task. Does nothing except on
         Linux."""
+
+    def start_sampling(self, interval_s: float, /) -> bool:
+        """Sample this thread after each interval of its processor time, until the process ends
+        (``native/sampler.h``). False: this system cannot, or sampling was started before."""
+
+    def take_sample(self) -> tuple[int, bool, tuple[int, ...]] | None:
+        """Return the oldest sample, or None: the number of intervals that it stands for, whether a
+        :meth:`Reading` was running, and the ``id`` of the globals of the innermost frames."""
+
+    def Reading(self, iterator: Iterator[Any], /) -> Iterator[Any]:
+        """Return an iterator with the same items, whose time is marked in samples."""
 
     def load_lists(self, data: bytes | memoryview, /) -> Any:
         """Return the value of a pickle that ``dump_lists``, a table or pairs have made. None if
