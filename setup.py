@@ -11,7 +11,7 @@ PARTS = (
     *("dicts", "keys", "lines", "lists", "lookup", "maps"),
     *("pairs", "pickles", "rows", "sampler", "scan_arrow", "scan_json"),
     *("scan_text", "shared_texts", "support", "table", "table_type", "text_cache"),
-    *("values"),
+    "values",
 )
 
 HEADERS = ("csv_cells", "numbering", "opcodes", "words")

@@ -56,7 +56,7 @@ def test_values_are_combined_only_if_all_parts_combine():
     assert assemble_functions(by_remainder, as_reducer(BOUNDED), None).combine is None
     assert assemble_functions(by_remainder, as_reducer({"a": take_largest}), None).combine is None
     nested = {**COMBINING, "inner": {"n": reducers.count, "different": reducers.distinct}}
-    _, reduce, combine, _ = assemble_functions(by_remainder, as_reducer(nested), None)
+    _, reduce, combine, *_ = assemble_functions(by_remainder, as_reducer(nested), None)
     values = [0.1, 3, 0.7, 3, -2, 1e20, 5]
     parts = [0.1, combine("k", [combine("k", values[1:3]), *values[3:6]]), 5]
     inner = {"n": 7, "different": [0.1, 3, 0.7, -2, 1e20, 5]}
