@@ -23,7 +23,7 @@ enum {
     CELL_NULL,
     CELL_BOOL,
     CELL_CODED = 8,
-    CELL_ADDABLE = 128, /* from here on, the sum of such ints stands for the sum of the values */
+    CELL_DECIMAL = 128, /* plus the number of decimal places; the int counts units of the last place */
     CELL_KINDS = 256,
 };
 

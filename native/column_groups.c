@@ -151,12 +151,9 @@ new_int(__int128 number)
 }
 
 static PyObject *
-new_coded(const ColumnGroups *groups, int kind, __int128 code)
+new_coded(const ColumnGroups *groups, int kind, int64_t code)
 {
-    PyObject *number = new_int(code);
-    PyObject *value = number == NULL ? NULL : PyObject_CallFunction(groups->decode, "iO", kind, number);
-    Py_XDECREF(number);
-    return value;
+    return PyObject_CallFunction(groups->decode, "iL", kind, (long long)code);
 }
 
 /* The object for a cell that is not a text. */
@@ -317,35 +314,63 @@ new_floats(const double *floats, int count)
     return tuple;
 }
 
+/* The total of Decimals with the fields of a DecimalRun (reducers/decimal_runs.py), if all have the same places. */
+static PyObject *
+decimal_total_of(const Group *group)
+{
+    int kind = group->values->kind;
+    __int128 total = 0, magnitude = 0;
+    for (const Value *value = group->values; value < group->values + group->count; value++) {
+        if (value->kind != kind) {
+            return all_of(group);
+        }
+        __int128 number = (int64_t)value->bits;
+        total += number;
+        magnitude += number < 0 ? -number : number;
+    }
+    Py_ssize_t count = (Py_ssize_t)group->count;
+    PyObject *units = PyBytes_FromStringAndSize(NULL, count * (Py_ssize_t)sizeof(uint64_t));
+    for (size_t at = 0; units != NULL && at < group->count; at++) {
+        uint64_t bits = group->values[at].bits;
+        memcpy(PyBytes_AS_STRING(units) + at * sizeof bits, &bits, sizeof bits);
+    }
+    PyObject *sum = units == NULL ? NULL : new_int(total), *bound = sum == NULL ? NULL : new_int(magnitude);
+    PyObject *result =
+        bound == NULL ? NULL : Py_BuildValue("niO((iOOO))", count, 0, Py_None, kind - CELL_DECIMAL, sum, bound, units);
+    Py_XDECREF(units);
+    Py_XDECREF(sum);
+    Py_XDECREF(bound);
+    return result;
+}
+
 static PyObject *
 total_of(const Group *group)
 {
+    if (group->values->kind >= CELL_DECIMAL) {
+        return decimal_total_of(group);
+    }
     double partials[PARTIALS_MAX];
-    int floats = 0, int_kind = group->values->kind >= CELL_ADDABLE ? group->values->kind : CELL_INT;
+    int floats = 0;
     __int128 ints = 0;
     for (const Value *value = group->values; value < group->values + group->count; value++) {
-        if (value->kind == int_kind) {
+        if (value->kind == CELL_INT) {
             ints += (int64_t)value->bits;
         }
-        else if (value->kind == CELL_FLOAT && int_kind == CELL_INT) {
+        else if (value->kind == CELL_FLOAT) {
             floats = 1;
         }
         else {
             return all_of(group);
         }
     }
-    if (floats && (floats = add_floats(group, partials)) == 0) {
-        return all_of(group);
-    }
-    if (int_kind == CELL_INT && !floats) {
+    if (!floats) {
         return new_int(ints);
     }
-    PyObject *sum = floats ? new_int(ints) : new_coded(group->groups, int_kind, ints);
-    PyObject *rest = sum == NULL ? NULL : new_floats(partials, floats), *total = NULL;
-    if (rest != NULL) {
-        Py_ssize_t count = (Py_ssize_t)group->count;
-        total = floats ? Py_BuildValue("nOO()", count, sum, rest) : Py_BuildValue("niO(O)", count, 0, Py_None, sum);
+    if ((floats = add_floats(group, partials)) == 0) {
+        return all_of(group);
     }
+    PyObject *sum = new_int(ints), *rest = sum == NULL ? NULL : new_floats(partials, floats);
+    PyObject *total = rest == NULL ? NULL : Py_BuildValue("nOO()", (Py_ssize_t)group->count, sum, rest);
     Py_XDECREF(sum);
     Py_XDECREF(rest);
     return total;

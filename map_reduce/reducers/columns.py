@@ -11,6 +11,7 @@ import sys
 from typing import Any
 
 from map_reduce.reducers import dicts, ready_made
+from map_reduce.reducers.decimal_runs import DecimalRun
 from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native_columns import CompiledGroups
 
@@ -49,11 +50,12 @@ def _combine(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
 def _to_addends(total: Any) -> list[Any]:
     if type(total) is not tuple:
         return total if type(total) is list else [total]
-    _, exact, floats, others = total
-    return [*([exact] if exact else []), *(floats or ()), *others]
+    count, exact, floats, runs = total
+    return _to_counted_total(total, count) if runs else [*([exact] if exact else []), *floats]
 
 
 def _to_counted_total(total: Any, count: int) -> list[Any]:
     if type(total) is list:
         return total
-    return [ready_made._TotalPart(total if type(total) is tuple else (count, total, None, ()))]
+    exact, floats, runs = total[1:] if type(total) is tuple else (total, None, ())
+    return [ready_made._TotalPart((count, exact, floats, tuple(map(DecimalRun._make, runs))))]

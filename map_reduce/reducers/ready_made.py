@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.batching import BATCH_SIZE, LazyValues, as_list, in_batches
+from map_reduce.reducers.decimal_runs import DecimalRun, unpack_runs
 from map_reduce.reducers.float_sums import expand_sum, fraction_sum, nearest_float, round_sum
 from map_reduce.reducers.number_types import (
     NOT_ADDABLE,
@@ -160,7 +161,7 @@ class _Total(NamedTuple):
 
     ``exact`` is the sum of the ints (a Fraction if it includes floats that overflow). ``floats``
     are several floats that together are the sum of the floats, or None if there were none.
-    ``others`` are all other values, in order.
+    ``others`` are all other values, in order; a :class:`DecimalRun` there stands for several.
     """
 
     values: int
@@ -269,7 +270,11 @@ class _Adding(Reducer):
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         if type(values) is list and (added := _simple_sum(values)) is not None:
             return self._simple_result(added, len(values))
-        total = _widen_floats(_add_up_all(values))
+        total = _add_up_all(values)
+        if DecimalRun in map(type, total.others):
+            start = total.exact if total.floats is None else round_sum(total.exact, total.floats)
+            total = total._replace(others=unpack_runs(total.others, start))
+        total = _widen_floats(total)
         for value in total.others:
             if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
                 raise self.wrong(key, value, _ADVICE)

@@ -40,7 +40,8 @@ class CompiledGroups(Protocol):
 
     def totals(self) -> list[int | tuple[Any, ...] | list[Any]]:
         """Return the exact sums: an int if the values are ints; the fields of a ``_Total``
-        (``reducers/ready_made.py``) for Decimals, or floats of similar sizes; else all values."""
+        (``reducers/ready_made.py``) for floats of similar sizes, and for Decimals, which come as
+        the fields of a ``DecimalRun`` (``reducers/decimal_runs.py``); else all values."""
 
     def best(self, count: int, largest: bool, /) -> list[list[Any]]:
         """Return the ``count`` smallest or largest values; equal ones keep their order. If the

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import decimal
 import gzip
 import json
 from decimal import Decimal
@@ -240,6 +241,35 @@ def test_tables_give_the_same_on_columns_as_on_rows(data, function, reduce, sett
             with pa.ipc.new_file(here / "table", table.schema) as file:
                 file.write_table(table)
         compare(function, reduce, split_of(here / "table", Rows("table", columns=used)), settings)
+
+
+@pytest.mark.parametrize(
+    "reduce", [reducers.sum, reducers.mean, SUMMARY], ids=["sum", "mean", "all"]
+)
+@pytest.mark.parametrize(
+    ("context", "files"),
+    [
+        ({}, [["1.004"] * 40, ["9" * 25 + ".999"], ["1.004"] * 40]),
+        ({}, [["1.004"] * 40, ["7"] * 9, ["-0.5"] * 9, ["9" * 35 + ".1"]]),
+        ({}, [["1.004"] * 40, ["7"] * 9, ["-0.5"] * 9]),
+        ({"prec": 4}, [["1.004"] * 40]),
+        ({"prec": 4}, [["9.999"] * 20 + ["-9.999"] * 20]),
+        ({"prec": 4}, [["1.004"] * 9, ["1000"] * 9]),
+        ({"prec": 2}, [["1.004"] * 40]),
+        ({"rounding": decimal.ROUND_FLOOR}, [["1.5", "-1.5"] * 9]),
+    ],
+)
+def test_decimals_are_rounded_as_in_a_sequential_run(tmp_path, reduce, context, files):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    paths = [tmp_path / str(number) for number in range(len(files))]
+    for path, texts in zip(paths, files, strict=True):
+        parquet.write_table(pa.table({"k": ["a"] * len(texts), "v": [*map(Decimal, texts)]}), path)
+    split = FileTexts.of([split_of(path, Rows("table")) for path in paths])
+    function = maps.fields("k", number="v")
+    with decimal.localcontext(decimal.Context(**context)):
+        expected = run_sequentially(function, reduce, split)
+        for spills in (False, True):
+            assert run(function, reduce, split, spills=spills)[0] == expected
 
 
 @pytest.fixture

@@ -19,10 +19,6 @@ from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.tables import ROWS_MAX, read_record_batches, to_dicts
 from map_reduce.util.native import compiled
 
-ADDABLE_DIGITS_MAX = 18
-"""Decimals with so few digits can be added in any order: ten billion of them have a sum that Python
-does not round."""
-
 PLACES_MAX = 38
 
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1
@@ -87,8 +83,7 @@ def _find_kind(kind: Any, is_number: bool) -> int | None:
     if types.is_decimal(kind) and kind.byte_width <= 16 and 0 <= kind.scale <= PLACES_MAX:
         if is_number and not kind.scale:
             return cells.INT
-        is_addable = kind.precision <= ADDABLE_DIGITS_MAX
-        return (cells.ADDABLE_DECIMAL if is_addable else cells.LONG_DECIMAL) + int(kind.scale)
+        return cells.DECIMAL + int(kind.scale)
     if is_number:
         return None
     if types.is_timestamp(kind) and kind.tz is None:

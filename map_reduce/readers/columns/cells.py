@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce.maps import Fields
+from map_reduce.reducers.decimal_runs import to_decimal
 from map_reduce.util.native_columns import CompiledCells
 
 FIELDS_MAX = 16
@@ -18,7 +19,7 @@ PLAIN_ROWS_MIN = 1 << 8
 # The kinds of cells, as in native/cells.h. Those from DATE on are coded as ints.
 INT, FLOAT, TEXT, BOOL, DATE = 0, 1, 2, 4, 8
 TIMESTAMPS = {"s": 9, "ms": 10, "us": 11}
-LONG_DECIMAL, ADDABLE_DECIMAL = 32, 128  # plus the number of decimal places
+DECIMAL = 128  # plus the number of decimal places
 
 EPOCH = datetime.datetime(1970, 1, 1)
 TIME_UNITS = {
@@ -84,7 +85,4 @@ def decode_cell(kind: int, code: int) -> Any:
     if kind in TIME_UNITS:
         time = EPOCH + code * TIME_UNITS[kind]
         return time.date() if kind == DATE else time
-    from decimal import Decimal  # late: few jobs need it
-
-    places = kind - (ADDABLE_DECIMAL if kind >= ADDABLE_DECIMAL else LONG_DECIMAL)
-    return Decimal(f"{code}E-{places}")
+    return to_decimal(code, kind - DECIMAL)
