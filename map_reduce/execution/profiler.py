@@ -24,6 +24,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from io import FileIO
 from types import FrameType, ModuleType
 from typing import Protocol, TypeVar
 
@@ -126,6 +127,9 @@ def _find_file(globals_id: int) -> str:
 class Timer(Protocol):
     """Samples the processor time of a thread."""
 
+    def is_running(self) -> bool:
+        """Return False if the timer has stopped, because user code wants its signal."""
+
     def take_samples(self) -> Iterator[tuple[Activity, float]]:
         """Yield the activity and the seconds of each new sample."""
 
@@ -145,6 +149,9 @@ class SignalTimer:
         self._thread = threading.get_native_id()
         self._queued_s = 0.0
 
+    def is_running(self) -> bool:
+        return compiled is not None and compiled.is_sampling()
+
     def take_samples(self) -> Iterator[tuple[Activity, float]]:
         assert compiled is not None
         for intervals, is_reading, globals_ids in iter(compiled.take_sample, None):
@@ -160,7 +167,8 @@ class SignalTimer:
     def _read_queued_s(self) -> float:
         """Return for how long the thread has waited for a processor, as far as the system tells."""
         try:
-            with open(f"/proc/self/task/{self._thread}/schedstat", "rb", buffering=0) as file:
+            # Not ``open``, which user code can have replaced.
+            with FileIO(f"/proc/self/task/{self._thread}/schedstat") as file:
                 return int(file.read(128).split()[1]) / 1e9
         except (OSError, MemoryError):
             return self._queued_s
@@ -218,7 +226,7 @@ class TimeSampler:
         if self.profile is not None and (frames := running_user_frames(frame)):
             self.profile.add(frames, elapsed_s)
         activity = find_activity([each.f_code.co_filename for each in _list_frames(frame)])
-        if self._timer is None:
+        if self._timer is None or not self._timer.is_running():
             self.seconds[activity] += elapsed_s
             return
         waited_s = self._measure_wait(self._timer, elapsed_s)
@@ -231,7 +239,7 @@ class TimeSampler:
         """Stop measuring. A wait since the last sample counts for :attr:`waits_in`, because many
         attempts are shorter than the time between two samples."""
         sampled_s, self._sampled_s = self._sampled_s, None
-        if self._timer is None or sampled_s is None:
+        if self._timer is None or not self._timer.is_running() or sampled_s is None:
             return
         self._add_samples(self._timer)
         ran_s = self._timer.read_busy_s(quickly=True) - self._busy_s

@@ -237,8 +237,11 @@ class Compiled(CompiledColumns, Protocol):
         Linux."""
 
     def start_sampling(self, interval_s: float, /) -> bool:
-        """Sample this thread after each interval of its processor time, until the process ends
-        (``native/sampler.h``). False: this system cannot, or sampling was started before."""
+        """Sample this thread after each interval of its processor time (``native/sampler.h``).
+        False: this system cannot, or sampling was started before."""
+
+    def is_sampling(self) -> bool:
+        """Whether sampling was started, and user code has not taken its signal over since."""
 
     def take_sample(self) -> tuple[int, bool, tuple[int, ...]] | None:
         """Return the oldest sample, or None: the number of intervals that it stands for, whether a

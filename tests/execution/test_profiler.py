@@ -4,11 +4,18 @@ import codecs
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from map_reduce.execution.map import mapper
-from map_reduce.execution.profiler import Activity, TimeSampler, find_activity, running_user_frames
+from map_reduce.execution.profiler import (
+    Activity,
+    SignalTimer,
+    TimeSampler,
+    find_activity,
+    running_user_frames,
+)
 from map_reduce.execution.shuffle import partitions
 from map_reduce.util.native import compiled
 
@@ -95,7 +102,9 @@ def test_with_a_timer_the_watcher_counts_only_waiting():
     samples = [[(Activity.GROUPING, 9.0)], [(Activity.READING, 0.25)], []]
     busy_s = [5.0, 5.25, 5.25, 5.25]
     timer = SimpleNamespace(
-        take_samples=lambda: samples.pop(0), read_busy_s=lambda **_: busy_s.pop(0)
+        is_running=lambda: True,
+        take_samples=lambda: samples.pop(0),
+        read_busy_s=lambda **_: busy_s.pop(0),
     )
     watch = TimeSampler(timer)
     watch.begin(10.0)
@@ -125,3 +134,35 @@ print(watch.seconds[Activity.READING], watch.seconds[Activity.USER_CODE])
 def test_the_timer_sees_into_compiled_code():
     output = subprocess.check_output([sys.executable, "-c", SAMPLED_SCRIPT], text=True)
     assert [*map(float, output.split())] == pytest.approx([0.2, 0.2], abs=0.08)
+
+
+HANDLER_SCRIPT = """
+import signal, sys, time
+from map_reduce.execution.profiler import TimeSampler, start_timer
+
+timer, received = start_timer(), []
+watch = TimeSampler(timer)
+watch.begin(0.0)
+for number in (signal.SIGUSR1, signal.SIGURG):
+    print(timer.is_running())
+    signal.signal(number, lambda number, _: received.append(number))
+end_s = time.thread_time() + 0.05
+while time.thread_time() < end_s:
+    pass
+signal.raise_signal(signal.SIGURG)
+watch.sample(sys._getframe(), 2.0)
+print(received == [signal.SIGURG], sum(watch.seconds.values()))
+"""
+
+
+@pytest.mark.skipif(compiled is None or sys.platform != "linux", reason="there is no timer")
+def test_a_handler_of_user_code_gets_no_signal_of_the_timer_and_all_time_still_counts():
+    output = subprocess.check_output([sys.executable, "-c", HANDLER_SCRIPT], text=True)
+    assert output.split() == ["True", "True", "True", "2.0"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="there is no timer")
+def test_the_timer_does_not_call_an_open_that_user_code_has_replaced():
+    with mock.patch("builtins.open", mock.mock_open(read_data="text")) as replaced:
+        assert SignalTimer().read_busy_s() > 0
+    replaced.assert_not_called()
