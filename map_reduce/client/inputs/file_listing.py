@@ -204,7 +204,7 @@ def _match_local(path: str, format: TextFormat) -> _PathMatches:
 
 def _list_saved_parts(folder: str) -> list[str]:
     """Return the files of a folder if all are parts of a complete ``save``, in their order."""
-    names = _list_folder(folder) or []
+    names = (_list_folder(folder) if os.path.isdir(folder) else None) or []
     if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
         return []
     names.sort(key=lambda name: (len(name), name))
