@@ -209,7 +209,7 @@ def test_no_master_begins_a_job_that_no_client_of_ours_submits(
         node = access.members()[0]
         replica = access.peers.request(node.address, GetReplica(), ReplicaIs).replica
         birth = Birth(b"about", bytes(16), (replica,))
-        right = {"job_id": birth.name, "birth": birth.encode(), "partitions": 1}
+        right = {"job_id": birth.name, "birth": birth.encode(), "partitions": 1, "plan": None}
         spec = msgspec.structs.replace(sample(JobSpec), **right | wrong)
         ref = access.blocks.put(birth.name, msgspec.msgpack.encode(spec))
         access.peers.request(node.address, SubmitJob(birth.name, ref), Done)

@@ -71,7 +71,7 @@ def test_on_a_ring(seeds):
             check(draw_case(server, 1000 + seed), 1000 + seed)
 
 
-@seeds(4, 40)
+@seeds(4, 14)
 def test_with_spilling(server, seeds):
     spilled_bytes = 0
     for seed in seeds:

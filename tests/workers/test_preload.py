@@ -80,7 +80,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         settings = process_settings.capture_settings()
         cargo = arrival.CodeBundle({}, {}, settings, (), {}, variables={"MARK": mark})
         pickled = _prepend_bundle(
-            pickle.dumps(cargo), by_value((about, the_list, None, numpy.sort))
+            pickle.dumps(cargo), by_value((about, the_list, None, numpy.sort)), arrival.arrive
         )
         return Functions(pickled, None, imports, imports)
 

@@ -54,4 +54,4 @@ def test_nothing(tmp_path: Path) -> None:
 def test_results_without_a_common_type(tmp_path: Path, parts: tuple[dict[str, Any], ...]) -> None:
     with pytest.raises(UserCodeFailure) as stopped:
         written(tmp_path, *parts)
-    assert "from reduce, or save the results in another format" in str(stopped.value.original)
+    assert "or save the results in another format" in str(stopped.value.original)
