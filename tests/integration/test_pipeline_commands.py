@@ -102,7 +102,7 @@ def test_the_failure_of_a_later_stage_is_replayed(server, address):
 
 
 def test_the_names_of_stages_have_no_secrets(server):
-    column = "ftp://me:hunter2@h/"
+    column = "ftp://me:hunter2@h/"  # pragma: allowlist secret
     job = server.read([{column: 1}]).count_by(column).start()
     assert job.result(WAIT_S) == [(1, 1)]
     assert job.progress.stage.name == "count_by('ftp://h/')"
