@@ -55,7 +55,7 @@ def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes
     Raises:
         Exception: whatever user classes raise on being pickled.
     """
-    if compiled is not None and not any(map(_repeats_texts, lists[apart:])):
+    if compiled is not None and not any(map(_needs_memo, lists[apart:])):
         data = compiled.dump_lists(lists)
         if data is not None:
             return data
@@ -129,6 +129,11 @@ def pickling_error(value: Any) -> str:
     except Exception as error:  # noqa: BLE001  user classes can raise anything
         return f"{type(error).__name__}: {error}"
     return ""
+
+
+def _needs_memo(values: list[Any]) -> bool:
+    """Whether texts repeat among the values. The names of columns do so in every row."""
+    return (len(values) > 1 and type(values[0]) is dict) or _repeats_texts(values)
 
 
 def _repeats_texts(values: list[Any]) -> bool:

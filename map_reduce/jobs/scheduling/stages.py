@@ -46,7 +46,7 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 
-BROADCAST_BYTES_MAX = 128 << 20
+BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
 
 BROADCAST_MEMORY_SHARE = 0.25
