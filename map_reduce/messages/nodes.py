@@ -98,6 +98,7 @@ class NodeStatus(Response, frozen=True):
     watched: tuple[JobLine, ...] = ()  # phase "watched": held, but not as their master
     problems: tuple[HealthProblem, ...] = ()
     up_s: float = 0.0  # since it was started
+    nodes_known: int = 0  # to how many nodes its masters can give tasks, itself included
 
 
 class AcceptNodes(NodeRequest, frozen=True):

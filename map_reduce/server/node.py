@@ -556,6 +556,7 @@ class Node:
             version=VERSION,
             problems=self._problems(),
             up_s=self._clock.now_s() - self._started_s,
+            nodes_known=len(self._directory.nodes),
         )
 
     def vitals(self) -> Vitals:

@@ -108,7 +108,11 @@ def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
             for name, value in equip(tmp_path).items():
                 patch.setenv(name, value)
             cluster.add_all(1)
-        cluster.await_whole()
+        cluster.await_report(
+            lambda report: [node.nodes_known for node in report.nodes.values()] == [4] * 4,
+            "every master knows the new node",
+            WAIT_S,
+        )
         with cluster.server() as server:
             check_jobs_reach_the_equipped_node(server)
 

@@ -176,14 +176,16 @@ def test_an_error_names_the_node(ring, local_cluster):
     assert any(str(node.address) in str(caught.value) for node in local_cluster.nodes)
 
 
-def test_nothing_is_kept_of_released_jobs(ring, local_cluster):
-    ring.startup(TEXT, words, total).result(WAIT_S)
-    pause = threading.Event()
-    for _ in range(500):
-        status = cluster_status(str(local_cluster.nodes[0].address))
-        if not any(node.blocks or node.jobs for node in status.nodes):
-            break
-        pause.wait(0.02)
+def test_nothing_is_kept_of_released_jobs():
+    """On a ring of its own, since other tests leave jobs on the shared one."""
+    with LocalCluster(3) as cluster, ServerInterface(str(cluster.nodes[1].address)) as server:
+        server.startup(TEXT, words, total).result(WAIT_S)
+        pause = threading.Event()
+        for _ in range(500):
+            status = cluster_status(str(cluster.nodes[0].address))
+            if not any(node.blocks or node.jobs for node in status.nodes):
+                break
+            pause.wait(0.02)
     assert [(node.blocks, node.jobs) for node in status.nodes] == [(0, ())] * 3
 
 
