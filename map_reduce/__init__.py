@@ -31,11 +31,12 @@ if TYPE_CHECKING:
         TextRecords,
         WholeFiles,
     )
-    from map_reduce.job import Job, Options, Skip
+    from map_reduce.job import Cache, Job, Options, Skip
     from map_reduce.pipeline.collection import Pipeline
     from map_reduce.pipeline.handle import PipelineHandle
 
 __all__ = [
+    "Cache",
     "Csv",
     "Files",
     "Job",
@@ -61,7 +62,7 @@ _HOMES = {
     "client.handle": ("JobHandle",),
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),
-    "job": ("Job", "Options", "Skip"),
+    "job": ("Cache", "Job", "Options", "Skip"),
     "pipeline.collection": ("Pipeline",),
     "pipeline.handle": ("PipelineHandle",),
 }

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -16,7 +17,7 @@ from map_reduce.files import *  # noqa: F403
 from map_reduce.util.redaction import redact_links
 from map_reduce.writers.formats import TASK_FORMATS, check_format
 
-__all__ = ["Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
+__all__ = ["Cache", "Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
 
 MapFunction = Callable[[Any, Any], Any]
@@ -78,6 +79,37 @@ class Skip(msgspec.Struct, frozen=True):
         )
 
 
+class Cache(msgspec.Struct, frozen=True, kw_only=True):
+    """Use the cache, and declare what the library cannot see (``docs/cache.md``).
+
+    Args:
+        files: files, folders or patterns that the functions read. If their content changes,
+            everything is mapped again.
+        values: any other data that the results depend on, such as the name of a model.
+        version: replaces the fingerprint of the code. Edits to the functions, and to all that they
+            use, are then ignored until you change the version.
+
+    Raises:
+        ConfigError: an argument has the wrong type.
+    """
+
+    files: Sequence[str | os.PathLike[str]] | str | os.PathLike[str] = ()
+    values: Any = None
+    version: str | int | None = None
+
+    def __post_init__(self) -> None:
+        files = [self.files] if isinstance(self.files, str | os.PathLike) else self.files
+        if not isinstance(files, list | tuple) or not all(
+            isinstance(path, str | os.PathLike) for path in files
+        ):
+            raise ConfigError(f"Cache(files={shown(self.files)}): give a path, or a list of paths")
+        force_setattr(self, "files", tuple(map(os.fspath, files)))
+        if self.version == "" or type(self.version) not in (str, int, type(None)):
+            raise ConfigError(
+                f'Cache(version={shown(self.version)}): give a text or a whole number, such as "2"'
+            )
+
+
 class Options(msgspec.Struct, frozen=True):
     """Settings for the tasks of a job. ``docs/tasks.md`` has a table.
 
@@ -95,6 +127,8 @@ class Options(msgspec.Struct, frozen=True):
             default ``MR_RESULT_TTL`` of each node.
         profile: whether to measure which of your functions take the time;
             :meth:`JobHandle.explain` shows it.
+        cache: True or a :class:`Cache`: store the outputs of ``map``, and map only what earlier
+            runs have not (``docs/cache.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -107,6 +141,7 @@ class Options(msgspec.Struct, frozen=True):
     priority: float = 1.0
     result_ttl_s: float | None = None
     profile: bool = False
+    cache: bool | Cache = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.on_bad_record, str | Skip):
@@ -146,6 +181,16 @@ class Options(msgspec.Struct, frozen=True):
             raise ConfigError(f"profile is {self.profile!r}; it can be True or False")
         if self.backups is not None and type(self.backups) is not bool:
             raise ConfigError(f"backups is {self.backups!r}; it can be True, False or None")
+        if not isinstance(self.cache, bool | Cache):
+            raise ConfigError(
+                f"cache is {shown(self.cache)}; it can be True, False or a Cache(…) of map_reduce. "
+                "The folder of the cache is set by MR_CACHE_FOLDER"
+            )
+
+    @property
+    def caching(self) -> Cache | None:
+        """How the job uses the cache; None if it does not."""
+        return Cache() if self.cache is True else self.cache or None
 
     @property
     def skip(self) -> Skip | None:

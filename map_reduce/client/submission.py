@@ -249,7 +249,7 @@ class _Submission:
         plan: StagePlan | None = None,
     ) -> SubmittedJob:
         """Store the specification, and wait until the cluster has accepted the job."""
-        splits, readers, input_bytes, _ = split_input
+        splits, readers, input_bytes, *_ = split_input
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),

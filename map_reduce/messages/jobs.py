@@ -13,6 +13,7 @@ from map_reduce.messages.base import (
     Response,
     Seconds,
 )
+from map_reduce.messages.cache import CachePlan
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, Split
 from map_reduce.messages.stages import StagePlan, StageProgress
@@ -73,6 +74,9 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     reduce_s: Spread = Spread()
     reading_s: float = 0.0  # of watched_s, in reading the input
     grouping_s: float = 0.0  # of watched_s, in all other work of the library
+    cache: str = ""  # what the job reuses from the cache, for people; "" if it has no cache
+    records_reused: int = 0
+    entries_unusable: int = 0
 
 
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):
@@ -112,6 +116,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     rules: TaskRules = TaskRules()
     bounds: bytes = b""  # pickled keys that cut the ranges of a job that sorts; for workers alone
     plan: StagePlan | None = None  # of a pipeline; ``splits`` are then those of all its sources
+    cache: CachePlan | None = None
 
 
 class SubmitJob(ClientRequest, frozen=True):

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
+from map_reduce.messages.cache import CacheWork
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.splits import BlockRef, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
@@ -156,6 +157,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     Only the records ``first`` … ``last`` - 1 of the split are mapped, counted from 0; without
     ``last``, all that follow. ``patience_s``: see WholeWork. ``again``: they were mapped before,
     and that output was lost or of no use. ``input``: the split's input among those of its stage.
+    ``cache``: set if its output is taken from the cache, or stored there.
     """
 
     split: Split
@@ -166,6 +168,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     patience_s: float = HEAVY_S
     again: bool = False
     input: Count = 0
+    cache: CacheWork | None = None
 
 
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -292,6 +295,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes_max: Count = 0  # what its process could have used before it had to spill
     reading_s: float = 0.0  # of watched_s, in reading the input
     grouping_s: float = 0.0  # of watched_s, in all other work of the library
+    records_reused: Count = 0  # of records_in, those whose output came from the cache
+    entries_unusable: Count = 0  # of the cache, so that their records were mapped
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

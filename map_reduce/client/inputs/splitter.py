@@ -31,6 +31,7 @@ from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import file_splits, reservoir, table_warnings
+    from map_reduce.client.inputs.contents import SplitContent
     from map_reduce.client.inputs.file_splits import TextBlock
     from map_reduce.client.inputs.sampling import SampleInput
 else:  # only for files, and for jobs that sort
@@ -47,12 +48,14 @@ STAMPS_PER_MESSAGE_MAX = 2_000
 
 class SplitInput(NamedTuple):
     """An input after splitting. ``readers`` are the nodes that can open its files, if any.
-    ``ends``: for each of several inputs, the index after its last split."""
+    ``ends``: for each of several inputs, the index after its last split. ``contents``: for a job
+    with a cache, one for each split; None for a split that cannot be recognised."""
 
     splits: tuple[Split, ...]
     readers: tuple[Member, ...]
     input_bytes: int
     ends: tuple[int, ...] = ()
+    contents: tuple[SplitContent | None, ...] = ()
 
 
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:

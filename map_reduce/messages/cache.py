@@ -1,0 +1,105 @@
+"""Describes what a job with ``Options(cache=…)`` finds in the cache, and what it stores there.
+
+These values are stored in job specifications, so the order of their fields is a format.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from map_reduce.messages.base import Count
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.splits import BlockRef
+
+CacheKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+"""The digest of everything that decides some work's output. Its entries are stored under it."""
+
+EntryName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z][0-9a-z.-]{0,63}\Z")]
+"""Tells the entries of one key apart."""
+
+ObjectTokens = tuple[tuple[str, str], ...]
+"""The classes and markers of a script, which pickles refer to by tokens that differ from run to
+run: for each, a name that is the same in every run, and its token in this run."""
+
+
+class CacheEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A file in the cache. ``ref`` is its block, if the cache is in a ring."""
+
+    key: CacheKey
+    name: EntryName
+    size_bytes: Count
+    ref: BlockRef | None = None
+
+
+class CachedRange(msgspec.Struct, frozen=True, array_like=True):
+    """The entry with the output of the records first … last - 1 of a split; without ``last``, of
+    all from the first on."""
+
+    first: Count
+    last: Count | None
+    entry: CacheEntry
+
+
+class ContentStamp(msgspec.Struct, frozen=True, array_like=True):
+    """The bytes start … end of a file when its job was submitted: their ``digest``, and the time
+    at which the file had last changed; 0 if that time proves nothing."""
+
+    path: str
+    start: Count
+    end: Count
+    digest: bytes
+    changed_ns: int = 0
+
+
+class CachedSplit(msgspec.Struct, frozen=True, array_like=True):
+    """A split whose output is stored in the cache.
+
+    Attributes:
+        place: a short digest of where its records come from. It is a part of the names of entries
+            that depend on that, such as those with bad records.
+        ranges: the entries that exist, in order and without overlaps.
+        stamps: its files, which must be unchanged when an entry is stored.
+    """
+
+    key: CacheKey
+    place: str = ""
+    ranges: tuple[CachedRange, ...] = ()
+    stamps: tuple[ContentStamp, ...] = ()
+
+
+class CachedInput(msgspec.Struct, frozen=True, array_like=True):
+    """An input of a stage whose map outputs are cached. A job without stages has one, 0 and 0.
+
+    Attributes:
+        splits: one for each of its splits, if the client knows these; None for a split that cannot
+            be cached.
+        salt: if it does not, the key of each split is :func:`derive_key` of this and its number.
+    """
+
+    stage: Count
+    input: Count
+    splits: tuple[CachedSplit | None, ...] = ()
+    salt: str = ""
+
+
+class CachePlan(msgspec.Struct, frozen=True, array_like=True):
+    """How a job uses the cache. ``summary`` tells people what is reused, and why the rest is
+    not."""
+
+    inputs: tuple[CachedInput, ...]
+    tokens: ObjectTokens = ()
+    summary: str = ""
+
+
+class CacheWork(msgspec.Struct, frozen=True, array_like=True):
+    """What one map attempt has to do with the cache. ``split`` lists only the entries that overlap
+    its records. ``label`` is the name of its job, for listings of the cache."""
+
+    split: CachedSplit
+    tokens: ObjectTokens = ()
+    label: str = ""
+
+
+def derive_key(*parts: str | bytes | int) -> str:
+    """Return the key for the work that these values describe."""
+    return digest_of(msgspec.msgpack.encode(parts)).hex()
