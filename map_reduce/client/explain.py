@@ -59,6 +59,9 @@ class JobReport(msgspec.Struct, frozen=True):
         reading_share: the part of the workers' time that was spent in reading the input and making
             records of it; None if it could not be measured.
         grouping_share: the same for the rest: grouping, shuffling, and writing results.
+        cache: what the job has reused from the cache, and why it has mapped the rest; "" if it has
+            no cache.
+        records_reused: the input records whose output came from the cache.
     """
 
     job_id: str
@@ -79,6 +82,8 @@ class JobReport(msgspec.Struct, frozen=True):
     masters: int
     reading_share: float | None = None
     grouping_share: float | None = None
+    cache: str = ""
+    records_reused: int = 0
 
     @classmethod
     def of(
@@ -107,6 +112,8 @@ class JobReport(msgspec.Struct, frozen=True):
             masters=job.epoch,
             reading_share=_library_share(figures, figures.reading_s),
             grouping_share=_library_share(figures, figures.grouping_s),
+            cache=describe_cache(figures),
+            records_reused=figures.records_reused,
         )
 
     def __str__(self) -> str:
@@ -129,7 +136,16 @@ class JobReport(msgspec.Struct, frozen=True):
             f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
             f"{sizes}; {self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
             f"{masters if self.masters > 1 else ''}"
+            f"{f'; cache: {self.cache}' if self.cache else ''}"
         )
+
+
+def describe_cache(figures: Figures) -> str:
+    """Say what a job has reused from the cache; "" if it has no cache."""
+    if not figures.entries_unusable:
+        return figures.cache
+    entries = "1 entry" if figures.entries_unusable == 1 else f"{figures.entries_unusable:,} entries"
+    return f"{figures.cache}; mapped {entries} again (damaged or gone)"
 
 
 def user_code_share(figures: Figures) -> float | None:
@@ -245,6 +261,8 @@ class Explanation:
         functions: with ``Options(profile=True)``, the time spent in each of your functions, the
             longest first.
         stages: the stages of a pipeline. The sizes above are then those of all stages together.
+        cache: what the job reuses from the cache, or would reuse. Estimates of time and size are
+            those of a run that reuses nothing.
     """
 
     kind: str
@@ -265,6 +283,7 @@ class Explanation:
     stages: tuple[StageInfo, ...] = ()
     reading_share: float | None = None
     grouping_share: float | None = None
+    cache: str = ""
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
@@ -277,6 +296,7 @@ class Explanation:
             rows = [("input", format_size(self.input_bytes), ""), *self._time_rows()]
         else:
             rows = [*self._phase_rows(), *self._time_rows()]
+        rows += [("cache", self.cache, "")] if self.cache else []
         lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
         lines += _profile_lines(self.functions)
         lines += [f"  ! {line}" for line in self.advice]
@@ -401,6 +421,7 @@ def _build_explanation(
         stages=stages,
         reading_share=_library_share(figures, figures.reading_s),
         grouping_share=_library_share(figures, figures.grouping_s),
+        cache=describe_cache(figures),
     )
     return dataclasses.replace(explanation, advice=tuple(_advice(explanation, combines)))
 

@@ -10,6 +10,8 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
@@ -22,9 +24,11 @@ from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client import explain
+    from map_reduce.client.caching import jobs as cached_jobs
     from map_reduce.client.inputs import sampling
 else:  # only for estimates
     explain = LazyModule("map_reduce.client.explain")
+    cached_jobs = LazyModule("map_reduce.client.caching.jobs")
     sampling = LazyModule("map_reduce.client.inputs.sampling")
 
 NEW_MASTER_S_MAX = 5.0
@@ -93,6 +97,11 @@ def estimate_job(
         slots, loads = access.capacity()
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
         sample = sampling.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
+        reuse = ""
+        if job.options.cache:
+            sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+            reuse = cached_jobs.forecast_reuse(access, job, sources, slots)
+            job = replace(job, options=replace(job.options, cache=False))
         submitted = submit(access, job, [sample], slots, loads)
         handle = JobHandle(
             access, submitted, job.name, show_progress=False, keeper=keeper, outlives=False
@@ -100,4 +109,5 @@ def estimate_job(
         cleanup.callback(handle.release)
         handle.wait()
         status = JobPoller(access, handle.id, submitted.master).status(tally=True)
-    return explain.explain_estimated(status.figures, sample, combines=job.combine is not None)
+    figures = replace(status.figures, cache=reuse)
+    return explain.explain_estimated(figures, sample, combines=job.combine is not None)

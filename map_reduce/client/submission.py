@@ -53,6 +53,7 @@ from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     BlockRef,
+    CachePlan,
     Done,
     Functions,
     InlineItems,
@@ -76,9 +77,11 @@ from map_reduce.shipping.installed_imports import digest_of_imports, slow_import
 from map_reduce.util.lazy import LazyLogger, LazyModule
 
 if TYPE_CHECKING:
+    from map_reduce.client.caching import jobs as cached_jobs
     from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for jobs that sort
+else:  # only for jobs that have a cache, or sort
+    cached_jobs = LazyModule("map_reduce.client.caching.jobs")
     key_sampling = LazyModule("map_reduce.client.inputs.key_sampling")
 
 log = LazyLogger(__name__)
@@ -126,6 +129,7 @@ def submit(
         ClusterError: the cluster does not answer, or did not take the job.
     """
     access.check_usable()
+    lookup = None if job.options.caching is None else cached_jobs.open_lookup(access, job)
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled
     chained = any(isinstance(source, RingInput) for source in sources)
@@ -138,13 +142,24 @@ def submit(
         else:
             numbered = stages.numbered or asks_for_origins(job, without_buffers(submission.pickled))
 
-        splitter = InputSplitter(access, slots, submission.put_input, check.run, numbered=numbered)
-        sources = [splitter.prepare(source, keep_sample=job.sort) for source in sources]
+        is_cached = lookup is not None
+        splitter = InputSplitter(
+            access, slots, submission.put_input, check.run, numbered=numbered, stable=is_cached
+        )
+        keep_sample = job.sort and not is_cached
+        sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
         split_input = splitter.split(sources)
 
         if stages is not None:
             plan = StagePlan(stages.stages, split_input.ends, slots)
             return submission.submit(functions, split_input, partitions=1, plan=plan)
+
+        if lookup is not None:
+            use = lookup.look_up([cached_jobs.describe_feed(job, sources, split_input)])
+            lookup.note_run(use, submission.job_id)
+            # The ranges of a sort would need a sample, for which records are mapped again.
+            partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
+            return submission.submit(functions, split_input, partitions, cache=use.plan())
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         if job.sort and partitions > 1:
@@ -177,9 +192,13 @@ def submit_dataset(
         return submitted, submission.dataset_splits
 
 
+def _reduces_alone(job: Job) -> bool:
+    return isinstance(job.reduce, PerTask) and job.reduce.alone
+
+
 def _count_partitions(job: Job, split_input: SplitInput, slots: int) -> int:
     splits = len(split_input.splits)
-    if isinstance(job.reduce, PerTask) and job.reduce.alone:
+    if _reduces_alone(job):
         return 1
     if job.sort and splits == 1:  # key ranges would need a sample
         return 1
@@ -247,6 +266,7 @@ class _Submission:
         partitions: int,
         bounds: bytes = b"",
         plan: StagePlan | None = None,
+        cache: CachePlan | None = None,
     ) -> SubmittedJob:
         """Store the specification, and wait until the cluster has accepted the job."""
         splits, readers, input_bytes, *_ = split_input
@@ -265,6 +285,7 @@ class _Submission:
             rules=_task_rules(self._job.options),
             bounds=bounds,
             plan=plan,
+            cache=cache,
         )
         for retry in range(SUBMISSIONS_MAX):
             if retry:

@@ -5,6 +5,7 @@ this code itself has a defect.
 
     order ── MapWork ────▶ read ─▶ map ─▶ group ─▶ combine ─▶ segments in the output file
                            or, in a stage without a shuffle: read ─▶ map ─▶ results
+                           with a cache: piece by piece (``cache/attempt.py``)
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
                            others, as MapWork
@@ -24,12 +25,15 @@ from contextlib import closing, contextmanager
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from map_reduce.counters import counting, providing_origins
 from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.batches import Batch, read_batches, record_origin
-from map_reduce.execution.doubts import UnconfirmedRecords
+from map_reduce.execution.doubts import DoubtfulRecords, UnconfirmedRecords
 from map_reduce.execution.error_text import format_attempt, memory_advice
 from map_reduce.execution.failures import (
     UserCodeFailure,
@@ -45,7 +49,7 @@ from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.map.task import MappedSplit, MapPhase
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.reduce.output_writer import ResultWriter, create_result_writer
 from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.key_errors import KeyMethodFailure, to_key_failure
@@ -58,7 +62,7 @@ from map_reduce.execution.stages import select_functions
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import get_split_bytes
-from map_reduce.messages.tally import Tally
+from map_reduce.messages.tally import Skipping, Tally
 from map_reduce.messages.work import (
     Checked,
     CheckWork,
@@ -76,7 +80,15 @@ from map_reduce.messages.work import (
     WholeWork,
     Work,
 )
+from map_reduce.util.lazy import LazyModule
 from map_reduce.util.record_clock import using_clock_pause
+
+if TYPE_CHECKING:
+    from map_reduce.execution.cache import attempt as cached_attempt
+    from map_reduce.execution.cache import reader as cached_reader
+else:  # only for jobs with a cache
+    cached_attempt = LazyModule("map_reduce.execution.cache.attempt")
+    cached_reader = LazyModule("map_reduce.execution.cache.reader")
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -117,8 +129,8 @@ def run_attempt(
         with (
             _rare_garbage_collection(),
             counting() as counters,
-            providing_origins(lambda: tracker.origin()),
-            using_clock_pause(tracker.window.paused),
+            providing_origins(tracker.tell_origin),
+            using_clock_pause(lambda: tracker.window.paused()),
         ):
             functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)
@@ -187,6 +199,8 @@ class _Attempt:
         self._skipping = order.skipping
         self._traces_records = order.careful
         self._bad_records: BadRecordFilter | None = None
+        self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
+        self._reader: cached_reader.ResumingReader | None = None  # if it maps piece by piece
         self._work = order.work
         self._local = local
         self._output = output
@@ -196,6 +210,37 @@ class _Attempt:
         self._start_s = time.process_time()
 
     def run(self) -> tuple[Outcome, Path | None]:
+        work = self._work
+        is_cached = isinstance(work, MapWork) and work.cache is not None
+        result = self._run_cached() if is_cached else self._run_at_once()
+        if self._doubts is not None:
+            self._doubts.check()
+        return result
+
+    def _run_cached(self) -> tuple[Outcome, Path | None]:
+        assert isinstance(self._work, MapWork)
+        self._reader = cached_reader.ResumingReader()
+        small, self._buffer = self._buffer, None
+        files = self._local, self._output, small
+        output, path = cached_attempt.CachedAttempt(
+            self._work, *files, self._tracker, self._functions, self._map_piece
+        ).run()
+        counts = replace(output.counts, memory_bytes_max=self._gauge.bound_bytes)
+        return replace(output, counts=counts), path
+
+    def _map_piece(
+        self, work: MapWork, functions: LoadedFunctions, output: Path
+    ) -> cached_attempt.MappedPiece:
+        self._work, self._functions, self._output = work, functions, output
+        self._counters.clear()
+        mapped, _ = self._run_at_once()
+        assert isinstance(mapped, MapOutput)
+        if (bad_records := self._bad_records) is None:
+            return cached_attempt.MappedPiece(mapped)
+        is_storable = not bad_records.doubts.has_bad_file
+        return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
+
+    def _run_at_once(self) -> tuple[Outcome, Path | None]:
         try:
             return self._run_with_skipping()
         except (UnsortableKeys, KeyMethodFailure) as failure:
@@ -214,7 +259,7 @@ class _Attempt:
         if skipping is None:
             return self._run()
         pickling = False
-        if not self._traces_records:
+        if not self._traces_records and self._bad_records is None:
             try:
                 return self._run()
             except UserCodeFailure as failure:
@@ -229,20 +274,24 @@ class _Attempt:
                 if classify_library_error(error) is Fault.NODE:
                     raise  # otherwise everything readable is mapped
         try:
-            return self._run_filtered(BadRecordFilter(skipping, self._counters, pickling=pickling))
+            return self._run_filtered(skipping, pickling=pickling)
         except UserCodeFailure as failure:
             if pickling or not failure.unpicklable or failure.affects_whole_job:
                 raise
-        return self._run_filtered(BadRecordFilter(skipping, self._counters, pickling=True))
+        return self._run_filtered(skipping, pickling=True)
 
-    def _run_filtered(self, bad_records: BadRecordFilter) -> tuple[Outcome, Path | None]:
+    def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:
         """Start over, and leave out what cannot be processed."""
         self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
-        self._bad_records = bad_records
-        output = self._run()
-        bad_records.doubts.check()
-        return output
+        self._bad_records = BadRecordFilter(
+            skipping,
+            self._counters,
+            pickling=pickling,
+            doubts=self._doubts,
+            on_unsettled=return_none if self._reader is None else self._tracker.window.end_piece,
+        )
+        return self._run()
 
     def _run(self) -> tuple[Outcome, Path | None]:
         try:
@@ -327,7 +376,8 @@ class _Attempt:
 
     def _map_phase(self, work: MapWork | WholeWork, spiller: Spiller) -> MapPhase:
         functions, tracker, block = self._functions, self._tracker, self._local.split
-        return MapPhase(work, block, functions, tracker, spiller, self._note, self._bad_records)
+        checks = self._note, self._bad_records
+        return MapPhase(work, block, functions, tracker, spiller, *checks, self._reader)
 
     def _restart(self) -> None:
         """Forget the side effects of the user's functions so far, which are called again."""

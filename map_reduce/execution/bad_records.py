@@ -16,6 +16,8 @@ If a combiner raises for some values, nothing is left out: reduce gets the value
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError
 from map_reduce.execution.doubts import DoubtfulRecords
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
@@ -32,11 +34,26 @@ class BadRecordFilter:
         skipping: the rules in the attempt's order.
         counters: the counters of user code.
         pickling: whether to check that all results of user code pickle.
+        doubts: those of the attempt, which can have several filters, one after another.
+        on_unsettled: called for a record that has failed for a reason that can pass.
+
+    Attributes:
+        settled: the tally as it was before the last such record, without counters.
     """
 
-    def __init__(self, skipping: Skipping, counters: dict[str, int], *, pickling: bool) -> None:
+    def __init__(
+        self,
+        skipping: Skipping,
+        counters: dict[str, int],
+        *,
+        pickling: bool,
+        doubts: DoubtfulRecords | None = None,
+        on_unsettled: Callable[[], None] = lambda: None,
+    ) -> None:
         self.pickling = pickling
-        self.doubts = DoubtfulRecords(skipping)
+        self.doubts = doubts or DoubtfulRecords(skipping)
+        self.settled: Tally | None = None
+        self._on_unsettled = on_unsettled
         self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
         self._counters = counters
@@ -45,7 +62,14 @@ class BadRecordFilter:
 
     def known(self, phase: str, position: int) -> Suspect | None:
         """What earlier attempts have shown about this record or key."""
-        return self._known.get((phase, position))
+        known = self._known.get((phase, position))
+        if known is not None:
+            self._note_unsettled()
+        return known
+
+    def _note_unsettled(self) -> None:
+        self.settled = self.tally(())
+        self._on_unsettled()
 
     def skip(self, phase: str, bad: BadRecord) -> None:
         """Note that a record ("map") or key ("reduce") is not in the result.
@@ -72,6 +96,8 @@ class BadRecordFilter:
         """Leave out a record or key that has failed, or raise the error if that would not help."""
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
+        if failure.fault is not Fault.RECORD:
+            self._note_unsettled()
         if self.doubts.is_bad((phase, record), failure.fault, failure):
             self.skip(phase, failure.bad_record())
 
@@ -79,6 +105,7 @@ class BadRecordFilter:
         """Whether a file that cannot be read here counts as a bad record."""
         is_stale = isinstance(error, InputChangedError)  # perhaps only this node's copy
         fault = Fault.RESOURCE if is_stale else classify_library_error(error)
+        self.doubts.has_bad_file |= fault is not Fault.RECORD
         return self.doubts.is_bad(("file", path), fault, error)
 
     def snapshot_counters(self) -> dict[str, int]:

@@ -42,7 +42,11 @@ class UnconfirmedRecords(Exception):
 
 
 class DoubtfulRecords:
-    """The doubtful records of one attempt."""
+    """The doubtful records of one attempt.
+
+    Attributes:
+        has_bad_file: whether a file was not read for a reason that can pass.
+    """
 
     def __init__(self, skipping: Skipping) -> None:
         self._confirmed = frozenset(skipping.confirmed)
@@ -50,6 +54,7 @@ class DoubtfulRecords:
         self._doubtful: dict[int, None] = {}
         self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
+        self.has_bad_file = False
 
     def is_bad(
         self, record: tuple[str, int | str], fault: Fault, error: UserCodeFailure | MapReduceError

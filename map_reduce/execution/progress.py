@@ -11,9 +11,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from operator import length_hint
+from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce.counters import OriginSource
+from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.work import Rest
 
@@ -74,6 +75,8 @@ class ProgressTracker:
         origin: the origin of the record that is being mapped, or None.
         locate: returns the place of that record, in a map task.
         on_restart: called before the attempt repeats calls of the user's functions.
+        on_entry: takes the name and the file of a finished entry for the cache.
+        has_told_origin: whether the job's functions have asked where a record comes from.
         partitions_left: how many partitions with keys follow the one that is being reduced.
     """
 
@@ -84,7 +87,10 @@ class ProgressTracker:
         self.origin: OriginSource = return_none
         self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
+        self.on_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
+        self.has_told_origin = False
         self.partitions_left = 0
+        self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
         self._batch = _NO_BATCH
         self._start_s = time.monotonic()
         self._has_proposed_split = False
@@ -92,6 +98,20 @@ class ProgressTracker:
     def enter(self, batch: BatchProgress) -> None:
         """Start a new batch."""
         self._batch = batch
+
+    def begin_piece(self, records: int, bytes_in: int) -> None:
+        """Count the following batches in addition to so many records and bytes."""
+        self._batch, self._earlier = _NO_BATCH, (records, bytes_in)
+
+    def tell_origin(self) -> Origin | None:
+        """Return :attr:`origin` to the job's functions."""
+        self.has_told_origin = True
+        return self.origin()
+
+    def tell_place(self) -> RecordPlace:
+        """Return :attr:`locate` to the job's functions."""
+        self.has_told_origin = True
+        return self.locate()
 
     def share(self, now_s: float) -> Rest | None:
         """Report once that keys are so slow that the reduce should start over with several tasks.
@@ -114,16 +134,16 @@ class ProgressTracker:
     def records(self) -> int:
         """How many records, or keys of a reduce, have been started."""
         batch = self._batch
-        return batch.before + batch.position() + 1
+        return self._earlier[0] + batch.before + batch.position() + 1
 
     @property
     def bytes_in(self) -> int:
         """About how many input bytes were started. Records of a batch count as equally long."""
-        batch = self._batch
+        batch, earlier = self._batch, self._earlier[1]
         if not batch.length:
-            return batch.bytes_in
+            return earlier + batch.bytes_in
         share = (batch.position() + 1) / batch.length
-        return batch.bytes_before + int(share * (batch.bytes_in - batch.bytes_before))
+        return earlier + batch.bytes_before + int(share * (batch.bytes_in - batch.bytes_before))
 
     @property
     def current(self) -> str:

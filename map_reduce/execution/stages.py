@@ -97,7 +97,7 @@ def select_functions(
         partitions=getattr(work, "partitions", 1),
         outputs={side.stage: path for side, path in sides if not side.is_sample},
         samples={side.stage: path for side, path in sides if side.is_sample},
-        locate=lambda: tracker.locate(),
+        locate=tracker.tell_place,
     )
     if not order.careful or tracker.note is None:
         return functions.map.for_task(task)

@@ -100,7 +100,8 @@ def should_give_back(
 class RecordWindow:
     """The records of a split that an attempt maps: first … last - 1, or all from the first on.
 
-    The watcher thread calls :meth:`give_back`, and the mapping thread all other methods.
+    The watcher thread calls :meth:`give_back` and :meth:`end_piece_if_due`, and the mapping thread
+    all other methods.
 
     Args:
         patience_s: the average time for a record; slower ones are given back.
@@ -129,6 +130,19 @@ class RecordWindow:
         self._since_s: float | None = None  # since when it is mapped; None while more is read
         self._spent_s = 0.0  # time spent on mapping before that
         self._last_check = 0, 0.0  # records begun at the last check, and since when
+        self._piece_s = math.inf
+        self._bytes_before = 0  # that earlier pieces of the attempt have read
+        self._is_cut = False  # the current pass ends with the current part
+
+    @property
+    def last(self) -> int | None:
+        """The record before which the window ends by now; None: the end of the split."""
+        return self._last
+
+    def make_piece(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
+        """Make this the window of one piece of an attempt (``cache/attempt.py``), which ends after
+        ``piece_s`` seconds. ``rest`` and ``bytes_before`` are those of the earlier pieces."""
+        self._piece_s, self.rest, self._bytes_before = piece_s, rest, bytes_before
 
     def parts(
         self, batches: Iterator[Batch], sizer: BatchSizer | None = None
@@ -139,7 +153,7 @@ class RecordWindow:
             sizer: gives the most records of each part when it begins.
         """
         self.close()
-        self.has_ended_early = False
+        self.has_ended_early = self._is_cut = False
         number = bytes_in = 0
         for batch in batches:
             if self._last is not None and number >= self._last:
@@ -155,6 +169,8 @@ class RecordWindow:
             while start < end:
                 cut = end if sizer is None else min(end, start + sizer.size)
                 yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
+                if self._is_cut:
+                    return  # the next piece goes on with this batch
                 start = cut
 
     def _cut(self, batch: Batch, read: _BatchPosition, start: int, end: int) -> Batch:
@@ -171,7 +187,11 @@ class RecordWindow:
         with self._lock:
             if self._last is not None and part.number >= self._last:
                 return False
-            self._since_s = time.monotonic()
+            now_s = time.monotonic()
+            if self._part is not None and now_s - self._start_s >= self._piece_s:
+                self._last = part.number
+                return False
+            self._since_s = now_s
             if self._part is None:
                 self._start_s, self._spent_s = self._since_s, 0.0
             self._part, self._left = part, left
@@ -218,6 +238,26 @@ class RecordWindow:
             self.has_ended_early = True
             self._left.given_back += len(list(self._left.values))
 
+    def end_piece(self) -> None:
+        """Leave the records after the current one to the attempt's next piece."""
+        with self._lock:
+            if self._part is not None and self._since_s is not None:
+                self._take_unbegun(self._part)
+                self._is_cut = True
+
+    def end_piece_if_due(self, now_s: float) -> None:
+        """Call :meth:`end_piece` if the piece's time is over."""
+        if now_s - self._start_s >= self._piece_s:
+            self.end_piece()
+
+    def _take_unbegun(self, part: RecordRange) -> int:
+        """End the window before the records that have not begun. Returns the position of the first
+        one in the batch that was read. Call with the lock held."""
+        self._left.given_back += len(list(self._left.values))  # atomic: one call into C
+        taken = part.start + len(part.batch.values) - self._left.given_back
+        self._last = part.read.number + taken
+        return taken
+
     def close(self) -> None:
         """Note that nothing is being mapped, so that nothing can be given back."""
         with self._lock:
@@ -244,13 +284,11 @@ class RecordWindow:
             )
             if not should_give_back(spent_s, started, left, self._patience_s, current_record_s):
                 return None
-            self._left.given_back += len(list(self._left.values))  # atomic: one call into C
-            taken = part.start + len(part.batch.values) - self._left.given_back
-            self._last = read.number + taken
+            taken = self._take_unbegun(part)
             self.rest = Rest(
-                first=self._last,
+                first=read.number + taken,
                 known=read.number + part.end,
-                kept_bytes=read.bytes_at(taken) - self._first_bytes,
+                kept_bytes=self._bytes_before + read.bytes_at(taken) - self._first_bytes,
                 record_s=spent_s / started,
                 read_s=max(0.0, self._start_s - self._created_s),
             )

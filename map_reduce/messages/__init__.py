@@ -20,8 +20,9 @@ if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
     MODULES = {
-        *("base", "blocks", "cache", "history", "identifiers", "jobs", "local_files", "names"),
-        *("nodes", "orders", "records", "requests", "ring", "splits", "stages", "tally"),
+        *("base", "blocks", "cache", "entry_names", "history", "identifiers", "jobs"),
+        *("local_files", "names", "nodes"),
+        *( "orders", "records", "requests", "ring", "splits", "stages", "tally"),
         *("timeline", "timeouts", "work"),
     }
 

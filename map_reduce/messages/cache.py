@@ -74,12 +74,15 @@ class CachedInput(msgspec.Struct, frozen=True, array_like=True):
         splits: one for each of its splits, if the client knows these; None for a split that cannot
             be cached.
         salt: if it does not, the key of each split is :func:`derive_key` of this and its number.
+        combiner: a digest of the combiner of its map tasks, if they have one. It is a part of the
+            names of their entries.
     """
 
     stage: Count
     input: Count
     splits: tuple[CachedSplit | None, ...] = ()
     salt: str = ""
+    combiner: str = ""
 
 
 class CachePlan(msgspec.Struct, frozen=True, array_like=True):
@@ -98,6 +101,7 @@ class CacheWork(msgspec.Struct, frozen=True, array_like=True):
     split: CachedSplit
     tokens: ObjectTokens = ()
     label: str = ""
+    combiner: str = ""  # as in CachedInput
 
 
 def derive_key(*parts: str | bytes | int) -> str:

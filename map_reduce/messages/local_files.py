@@ -21,7 +21,8 @@ class LocalInput(NamedTuple):
     ``functions`` is None if they are inline in the message. ``split`` is the file of a block split,
     and None for other kinds. ``sources`` are in the order of the work's sources. ``digests``:
     whether anybody will check the digest of the attempt's results. ``side_inputs`` are in the order
-    of those in the attempt's order.
+    of those in the attempt's order. ``entries``: one for each entry of the cache that the order
+    lists; None if it could not be fetched, or belongs to another attempt.
     """
 
     functions: Path | None = None
@@ -29,3 +30,4 @@ class LocalInput(NamedTuple):
     sources: tuple[LocalSource, ...] = ()
     digests: bool = True
     side_inputs: tuple[Path, ...] = ()
+    entries: tuple[Path | None, ...] = ()

@@ -17,6 +17,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.messages.cache import EntryName
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.work import Outcome, Rest, StartAttempt
 from map_reduce.workers.sockets import Socket
@@ -83,6 +84,13 @@ class GaveBack(_Frame, frozen=True):
     rest: Rest
 
 
+class EntryMade(_Frame, frozen=True):
+    """The running attempt has finished a file for the cache (``interface.entry_path``)."""
+
+    number: int  # the number in Run
+    name: EntryName
+
+
 class Recalled(_Frame, frozen=True):
     """The answer to Recall: the attempt is ``given_back`` and will not begin here, or it has
     begun."""
@@ -108,7 +116,7 @@ class Ended(_Frame, frozen=True):
 
 
 ToWorker = Run | Recall
-FromWorker = Ready | Imported | Report | GaveBack | Recalled | Ended
+FromWorker = Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 

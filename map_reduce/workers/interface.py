@@ -83,7 +83,8 @@ class Assignment(msgspec.Struct, eq=False):
 
     A thread of the pool calls the functions, which must not block it: ``ended`` once, with the
     outcome and the output of a map or a large reduce; before that ``gave_back`` if the attempt
-    leaves records to others, and ``wrote`` with what user code prints.
+    leaves records to others, ``wrote`` with what user code prints, and ``made_entry`` with the name
+    and the file of each entry for the cache.
     """
 
     order: StartAttempt
@@ -91,6 +92,7 @@ class Assignment(msgspec.Struct, eq=False):
     ended: Callable[[Outcome, OutputData], None]
     gave_back: Callable[[Rest], None] = lambda rest: None
     wrote: Callable[[Sequence[WrittenLine]], None] = lambda lines: None
+    made_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False
     records: int = 0
@@ -125,6 +127,11 @@ class Assignment(msgspec.Struct, eq=False):
 def output_path(folder: Path, number: int) -> Path:
     """The file for an attempt's output, in the folder of its process."""
     return folder / f"output-{number}"
+
+
+def entry_path(folder: Path, number: int, name: str) -> Path:
+    """The file with an entry that an attempt has made for the cache."""
+    return folder / f"entry-{number}-{name}"
 
 
 def trace_file_path(folder: Path, number: int) -> Path:

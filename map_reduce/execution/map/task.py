@@ -14,8 +14,9 @@ rows as columns (``column_groups.py``).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.batches import Batch, read_batches, read_text_chunks
@@ -48,6 +49,9 @@ from map_reduce.messages.work import MapWork, WholeWork
 from map_reduce.readers.columns.cells import FIELDS_MAX, WantedCells
 from map_reduce.util.native import compiled
 
+if TYPE_CHECKING:
+    from map_reduce.execution.cache.reader import ResumingReader
+
 
 class MappedSplit(NamedTuple):
     """The output of a map task, and how much input it is from."""
@@ -64,6 +68,7 @@ class MapPhase:
         block: the file with the bytes of the split, if it is a block.
         note: notes each record for a crash report, if not None.
         bad_records: decides which records are skipped; None if none may be.
+        reader: reads the split, if this is one of several pieces of an attempt.
     """
 
     def __init__(
@@ -75,7 +80,9 @@ class MapPhase:
         spiller: Spiller,
         note: TraceRecord | None = None,
         bad_records: BadRecordFilter | None = None,
+        reader: ResumingReader | None = None,
     ) -> None:
+        self._reader = reader
         self._work = work
         self._block = block
         self._functions = functions
@@ -168,11 +175,13 @@ class MapPhase:
         return WantedCells(function, scans)
 
     def _read(self, wanted: WantedCells | None) -> Iterator[Batch]:
-        split, block, bad_records = self._work.split, self._block, self._bad_records
-        if bad_records is None:
-            return read_batches(split, block, wanted=wanted)
-        is_bad = bad_records.is_bad_file
-        return read_batches(split, block, keep_bad=True, is_bad=is_bad, wanted=wanted)
+        work, bad_records = self._work, self._bad_records
+        read = partial(read_batches, work.split, self._block, wanted=wanted)
+        if bad_records is not None:
+            read = partial(read, keep_bad=True, is_bad=bad_records.is_bad_file)
+        if self._reader is None or not isinstance(work, MapWork):
+            return read()
+        return self._reader.read(work.first, (wanted, bad_records is None), read)
 
     def _new_context(self) -> CollectorContext:
         functions = self._functions

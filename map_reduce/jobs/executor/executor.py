@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -37,6 +37,7 @@ from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     AdoptJob,
     Answer,
+    CacheWork,
     CheckFunctions,
     DeleteStageData,
     Done,
@@ -60,8 +61,14 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
-from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
+
+if TYPE_CHECKING:
+    from map_reduce.cache.store import CacheStore
+    from map_reduce.jobs.executor import entry_uploads
+else:  # only for jobs with a cache
+    entry_uploads = LazyModule("map_reduce.jobs.executor.entry_uploads")
 
 log = LazyLogger(__name__)
 
@@ -101,6 +108,7 @@ class Executor:
     Args:
         driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
         fetching: creates the object that fetches inputs.
+        cache: returns the cache, for jobs that have one.
     """
 
     def __init__(
@@ -115,7 +123,9 @@ class Executor:
         masters: MasterContact,
         settings: ExecutorSettings,
         observers: ExecutorObservers | None = None,
+        cache: Callable[[], CacheStore] | None = None,
     ) -> None:
+        self._cache = cache
         observers = observers or ExecutorObservers()
         self._me = me
         self._driver = driver
@@ -230,7 +240,7 @@ class Executor:
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
-        if order.side_inputs:
+        if order.side_inputs or ((cache := _cache_work(order)) and cache.split.ranges):
             return None
         if order.functions.ref is None:
             return LocalInput()
@@ -263,7 +273,13 @@ class Executor:
             gave_back = partial(self._reporter.report_rest, order)
             wrote = partial(self._printed.add, order.attempt.job_id)
             local = local._replace(digests=self._outputs.digests)
-            self._pool.submit(Assignment(order, local, ended, gave_back, wrote))
+            assignment = Assignment(order, local, ended, gave_back, wrote)
+            if self._cache is not None and (cache := _cache_work(order)) is not None:
+                job_id = order.attempt.job_id
+                uploads = entry_uploads.EntryUploads(self._cache(), self._driver, job_id, cache)
+                assignment.made_entry = uploads.add
+                assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
+            self._pool.submit(assignment)
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
@@ -294,3 +310,7 @@ class Executor:
         self._fetcher.close()
         self._driver.close()
         self._reporter.close()
+
+
+def _cache_work(order: StartAttempt) -> CacheWork | None:
+    return order.work.cache if isinstance(order.work, MapWork) else None

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 from urllib.parse import quote
 
 from map_reduce.blocks.service import RingBlocks
@@ -27,6 +27,7 @@ from map_reduce.messages import (
     CheckWork,
     Failed,
     Failure,
+    MapWork,
     ReduceWork,
     SampleWork,
     SideInput,
@@ -39,6 +40,9 @@ from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove
+
+if TYPE_CHECKING:
+    from map_reduce.cache.store import CacheStore
 
 log = LazyLogger(__name__)
 
@@ -76,6 +80,7 @@ class NodeInputFetcher:
         scratch: a folder for fetched files; its owner deletes it.
         wanted: whether an attempt is still wanted.
         now_s: monotonic seconds.
+        cache: returns the cache, for jobs that have one.
         shuffles: whether to fetch map outputs too; otherwise the workers have them.
     """
 
@@ -89,8 +94,10 @@ class NodeInputFetcher:
         wanted: IsWanted,
         now_s: Callable[[], float],
         *,
+        cache: Callable[[], CacheStore] | None = None,
         shuffles: bool = True,
     ) -> None:
+        self._cache = cache
         self._shuffles = shuffles
         self._blocks = blocks
         self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
@@ -167,7 +174,20 @@ class NodeInputFetcher:
 
     def _fetch(self, order: StartAttempt) -> LocalInput:
         side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
-        return self._fetch_work(order)._replace(side_inputs=side_inputs)
+        entries = tuple(self._fetch_entries(order))
+        return self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+
+    def _fetch_entries(self, order: StartAttempt) -> Iterator[Path | None]:
+        """Yield a file for each entry of the cache that begins within the attempt's records."""
+        work = order.work
+        if not isinstance(work, MapWork) or work.cache is None:
+            return
+        for number, cached in enumerate(work.cache.split.ranges):
+            if self._cache is None or cached.first < work.first:
+                yield None
+            else:
+                path = self._make_folder(order) / f"entry-{number}"
+                yield self._cache().fetch(cached.entry, path)
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""

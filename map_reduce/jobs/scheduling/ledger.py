@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from operator import add, sub
 
+from map_reduce.jobs.scheduling.cache_work import StageCache
 from map_reduce.jobs.scheduling.partitioning import (
     DIVIDED_CELLS_MAX,
     PARTITIONS_PER_SLOT,
@@ -78,6 +79,7 @@ class Ledger:
         self.records = 0  # input records mapped by attempts that count
         self.keys = 0  # keys reduced by attempts that count
         self._splits: tuple[Split, ...] = ()
+        self._cache: StageCache | None = None
         self._parts: dict[tuple[int, int], MapTask] = {}  # tasks that begin inside a split
         self._parts_in_shard: Counter[int] = Counter()
 
@@ -87,6 +89,7 @@ class Ledger:
         self.bounds = spec.bounds
         self.partitions = spec.partitions
         self._splits = splits
+        self._cache = None if spec.cache is None else StageCache(spec, self.stage)
         self.maps = [
             MapTask(
                 index,
@@ -113,7 +116,7 @@ class Ledger:
     def is_single(self) -> bool:
         """Whether one map task has the whole input, and also reduces."""
         must_shuffle = self.reduces_per_slot or self.reduce_planned or self.stage.number
-        return self.maps_total == 1 and not must_shuffle
+        return self.maps_total == 1 and not must_shuffle and self._cache is None
 
     def room_for_parts(self, task: MapTask) -> int:
         """How many more tasks a map task's input records can be divided into. The sizes of all
@@ -211,9 +214,10 @@ class Ledger:
         split = self._splits[task.index]
         if self.is_single:
             return WholeWork(split, patience_s, self.partitions)
-        part = task.first, task.last
+        part = task.first, task.last, patience_s, task.settled
         input_ = bisect_right(self.stage.input_ends, task.index)
-        return MapWork(split, self.partitions, self.bounds, *part, patience_s, task.settled, input_)
+        cache = None if self._cache is None else self._cache.work(task, input_)
+        return MapWork(split, self.partitions, self.bounds, *part, input_, cache)
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:
         for task in self.map_tasks():

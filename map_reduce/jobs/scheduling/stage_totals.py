@@ -91,6 +91,9 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         partition_bytes=_merge(earlier.partition_bytes, current.partition_bytes),
         reduce_bytes=_merge(earlier.reduce_bytes, current.reduce_bytes),
         reduce_s=_merge(earlier.reduce_s, current.reduce_s),
+        cache=current.cache,
+        records_reused=earlier.records_reused + current.records_reused,
+        entries_unusable=earlier.entries_unusable + current.entries_unusable,
     )
 
 

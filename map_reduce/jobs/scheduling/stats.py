@@ -24,6 +24,7 @@ class InputFigures(NamedTuple):
 
     split_bytes: Spread
     stored_bytes: int
+    cache: str = ""
 
     @classmethod
     def of(cls, spec: JobSpec) -> InputFigures:
@@ -31,7 +32,8 @@ class InputFigures(NamedTuple):
         refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]  # not of other jobs
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
-        return cls(spread(map(get_split_bytes, spec.splits)), stored_bytes)
+        cache = "" if spec.cache is None else spec.cache.summary
+        return cls(spread(map(get_split_bytes, spec.splits)), stored_bytes, cache)
 
 
 def compute_figures(
@@ -65,6 +67,9 @@ def compute_figures(
         partition_bytes=spread(ledger.partition_bytes),
         reduce_bytes=spread(map(ledger.size_bytes, reduces)),
         reduce_s=_wall(finals if reduces else ()),
+        cache=input_figures.cache,
+        records_reused=sum(count.records_reused for count in maps),
+        entries_unusable=sum(count.entries_unusable for count in maps),
     )
 
 

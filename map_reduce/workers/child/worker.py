@@ -24,6 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from queue import SimpleQueue
 from typing import NamedTuple, NoReturn
 
@@ -58,6 +59,7 @@ from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
     Ended,
+    EntryMade,
     FromWorker,
     GaveBack,
     Imported,
@@ -70,7 +72,7 @@ from map_reduce.workers.frames import (
     encode_frame,
     worker_frame_reader,
 )
-from map_reduce.workers.interface import output_path, trace_file_path
+from map_reduce.workers.interface import entry_path, output_path, trace_file_path
 from map_reduce.workers.memory_limits import MemoryBound, lower_limit
 from map_reduce.workers.oom_guard import oom_score_of_workers
 from map_reduce.workers.sockets import Socket
@@ -171,6 +173,7 @@ class WorkerProcess:
         cpu_s, began_s = time.process_time(), time.monotonic()
         tracker, watch = self._tracker, self._watch
         tracker.on_restart = partial(self._output.mark, RESTARTED)
+        tracker.on_entry = partial(self._hand_over_entry, run)
         trace: TraceWriter | None = None
         small = bytearray()
         mb_max = lower_limit(run.order.memory_mb_max, self._limits.memory_mb_max)
@@ -222,6 +225,10 @@ class WorkerProcess:
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
+    def _hand_over_entry(self, run: Run, name: str, path: Path) -> None:
+        path.replace(entry_path(run.folder, run.number, name))
+        self._connection.send(EntryMade(run.number, name))
+
     def _reason_to_recycle(self, outcome: Outcome) -> str:
         """Why the next attempt must run in another process, or ""."""
         if self._functions is None:
@@ -264,6 +271,7 @@ class WorkerProcess:
                 )
                 if rest is not None:
                     self._connection.send(GaveBack(run.number, rest))
+                tracker.window.end_piece_if_due(now_s)
             if events:
                 report_s = now_s
                 if not _READER.receive(self._connection.socket):

@@ -34,6 +34,7 @@ from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
     Ended,
+    EntryMade,
     FromWorker,
     GaveBack,
     Recall,
@@ -41,7 +42,13 @@ from map_reduce.workers.frames import (
     Report,
     Run,
 )
-from map_reduce.workers.interface import Assignment, OutputData, output_path, trace_file_path
+from map_reduce.workers.interface import (
+    Assignment,
+    OutputData,
+    entry_path,
+    output_path,
+    trace_file_path,
+)
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.forkserver_client import IMPORT_WAIT_S
@@ -300,6 +307,10 @@ class Slot:
             elif isinstance(message, GaveBack):
                 if message.number == task.number:
                     self._gave_back(task, message.rest)
+            elif isinstance(message, EntryMade):
+                names = task.number, message.name
+                path = entry_path(self._launch.scratch, *names)
+                task.made_entry(message.name, self._take_file(entry_path(folder, *names), path))
             elif isinstance(message, Recalled):
                 is_late = self._sent_ahead is None
                 if self._handle_recalled(message, task):
@@ -350,8 +361,10 @@ class Slot:
             if isinstance(ended.outcome, Failed):
                 output_path(folder, task.number).unlink(missing_ok=True)
             return None
-        path = task.delivery(self._launch.scratch)
-        os.replace(output_path(folder, task.number), path)
+        return self._take_file(output_path(folder, task.number), task.delivery(self._launch.scratch))
+
+    def _take_file(self, written: Path, path: Path) -> Path:
+        os.replace(written, path)
         if self._launch.user is not None:
             self._launch.user.take_back(path)
         return path

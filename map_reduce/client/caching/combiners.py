@@ -1,0 +1,53 @@
+"""Decides which cached outputs suit a job, by how their values were combined."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from map_reduce import reducers
+from map_reduce.execution.functions import adds_up, assemble_functions, has_optional_combiner
+from map_reduce.execution.map.counting import CountingMap
+from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.job import Cache
+from map_reduce.messages.entry_names import ADDED_UP
+from map_reduce.shipping.functions import recognise_sum
+
+TAG_BYTES = 8
+
+
+class Combining(NamedTuple):
+    """How a job's map tasks combine values.
+
+    Attributes:
+        accepted: the combiners of the entries that the job can use, the best first. They are named
+            as in :class:`~map_reduce.messages.entry_names.OutputName`.
+        fingerprint: of the job's own combiner, if it has one.
+    """
+
+    accepted: tuple[str, ...] = ("",)
+    fingerprint: Fingerprint | None = None
+
+    @property
+    def tag(self) -> str:
+        """The job's own combiner, as the names of entries have it."""
+        return "" if self.fingerprint is None else self.accepted[0]
+
+    @property
+    def shrinks_output(self) -> bool:
+        return self.accepted != ("",)
+
+
+def describe_combining(reduce: Any, combine: Any, cache: Cache, sort_values: Any) -> Combining:
+    """Describe the combining of a job with these functions."""
+    functions = assemble_functions(
+        None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values
+    )
+    counts = isinstance(functions.map, CountingMap)
+    sums = (ADDED_UP,) if adds_up(functions) and not counts else ()
+    if functions.combine is None:
+        return Combining(("", *sums))
+    is_ready_made = has_optional_combiner(functions)
+    combiner = reducers.count if counts else reduce if is_ready_made else combine
+    fingerprint = fingerprint_code({"combine": combiner}, Cache(version=cache.version))
+    tag = fingerprint.digest[:TAG_BYTES].hex()
+    return Combining((tag, "", *sums) if is_ready_made else (tag,), fingerprint)

@@ -1,0 +1,82 @@
+"""Describes an input with the code that maps it, and chooses the cache's entries for it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from map_reduce._version import PYTHON
+from map_reduce.client.caching.combiners import Combining
+from map_reduce.client.inputs.contents import SplitContent
+from map_reduce.fingerprints import Fingerprint
+from map_reduce.messages import CachedRange, CacheEntry, Split, derive_key
+from map_reduce.messages.entry_names import OutputName
+
+ENTRY_FORMAT = 1
+"""Raise this if entries change, or the partition of a key does."""
+
+
+class CachedFeed(NamedTuple):
+    """An input of a stage, whose map outputs are cached. A job without stages has one, 0 and 0.
+
+    Attributes:
+        fingerprint: of all that decides its pairs, except its splits.
+        contents: one for each of ``splits``.
+        name: for people, if the job has several feeds.
+        reading: describes how its files are read, only to tell people if that has changed.
+    """
+
+    stage: int
+    input: int
+    fingerprint: Fingerprint
+    splits: Sequence[Split]
+    contents: Sequence[SplitContent | None]
+    combining: Combining = Combining()
+    name: str = ""
+    reading: bytes = b""
+
+    def key_of(self, content: SplitContent) -> str:
+        return derive_key(ENTRY_FORMAT, PYTHON, self.fingerprint.digest, content.digest)
+
+
+def choose_ranges(
+    entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
+) -> tuple[CachedRange, ...]:
+    """Return those of a split's entries that a job uses, in order and without overlaps.
+
+    Args:
+        skips: whether the job can leave out bad records.
+    """
+    usable = [
+        (name, entry)
+        for entry in entries
+        if (name := OutputName.parse(entry.name)) is not None
+        and name.combiner in combining.accepted
+        and name.place in (None, place)
+        and (skips or not name.has_skipped)
+    ]
+
+    def preference(candidate: tuple[OutputName, CacheEntry]) -> tuple[float, ...]:
+        name = candidate[0]
+        return name.first, combining.accepted.index(name.combiner), -_end(name.last)
+
+    ranges: list[CachedRange] = []
+    for name, entry in sorted(usable, key=preference):
+        if not ranges or name.first >= _end(ranges[-1].last):
+            ranges.append(CachedRange(name.first, name.last, entry))
+    return tuple(ranges)
+
+
+def is_complete(ranges: Sequence[CachedRange], records: int | None) -> bool:
+    """Whether the ranges have all records of a split. ``records``: their number, if known."""
+    position: int | None = 0
+    for cached in ranges:
+        if cached.first != position:
+            return False
+        position = cached.last
+    return position is None or position == records
+
+
+def _end(last: int | None) -> float:
+    return math.inf if last is None else last

@@ -1,0 +1,107 @@
+"""Tells people what a job reuses from the cache, and why it maps the rest."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from map_reduce.client.caching.feeds import CachedFeed, is_complete
+from map_reduce.client.caching.last_run import FeedRun, encode_name
+from map_reduce.fingerprints import describe_change
+from map_reduce.messages import CachedSplit, count_split_records
+
+UNFINISHED = "not finished earlier, or no longer cached"
+
+
+class _Reuse(NamedTuple):
+    """How many of a feed's files or items are reused, and why the others are mapped.
+
+    Attributes:
+        in_part: how many of the files that are mapped are also reused in part.
+    """
+
+    unit: str
+    reused: int
+    reasons: Counter[str]
+    in_part: int = 0
+
+
+def summarize_reuse(
+    feed: CachedFeed,
+    splits: Sequence[CachedSplit | None],
+    run: FeedRun,
+    last: FeedRun | None,
+    *,
+    is_forecast: bool = False,
+) -> str:
+    """Return a sentence such as "reused 364 of 365 files; mapped 1 (new)"."""
+    if not splits:
+        return "the input is empty"
+    if not any(splits):
+        return "mapping everything: a later run cannot recognise this input"
+    if not any(split.ranges for split in filter(None, splits)):
+        if last is None or last.files.keys().isdisjoint(run.files):
+            return "mapping everything: it is not in the cache yet"
+        if change := describe_change(last.parts, run.parts):
+            return f"mapping everything again: {change}"
+    has_files = any(content.files for content in filter(None, feed.contents))
+    reuse = (_count_files if has_files else _count_items)(feed, splits, run, last)
+    reused, mapped = ("would reuse", "would map") if is_forecast else ("reused", "mapped")
+    missing = reuse.reasons.total()
+    total = reuse.reused + missing
+    text = f"{reused} {reuse.reused:,} of {total:,} {reuse.unit}{'' if total == 1 else 's'}"
+    if not missing:
+        return f"{text}; {mapped} nothing"
+    counted = (f"{count:,} {reason}" for reason, count in reuse.reasons.most_common())
+    reasons = ", ".join(reuse.reasons) if len(reuse.reasons) == 1 else "; ".join(counted)
+    text += f"; {mapped} {missing:,} ({reasons})"
+    if reuse.in_part:
+        text += f", {'' if reuse.in_part == missing else f'{reuse.in_part:,} of them '}only in part"
+    return text
+
+
+def _count_files(
+    feed: CachedFeed, splits: Sequence[CachedSplit | None], run: FeedRun, last: FeedRun | None
+) -> _Reuse:
+    of_file: defaultdict[str, list[CachedSplit]] = defaultdict(list)
+    reasons: Counter[str] = Counter()
+    for content, split in zip(feed.contents, splits, strict=True):
+        if content is None or split is None:
+            reasons["cannot be cached"] += 1
+        else:
+            for name in content.files:
+                of_file[name].append(split)
+    reused = in_part = 0
+    for name, own in of_file.items():
+        if all(is_complete(split.ranges, None) for split in own):
+            reused += 1
+        else:
+            in_part += any(split.ranges for split in own)
+            reasons[_reason(encode_name(name), run, last)] += 1
+    return _Reuse("file", reused, reasons, in_part)
+
+
+def _count_items(
+    feed: CachedFeed, splits: Sequence[CachedSplit | None], run: FeedRun, last: FeedRun | None
+) -> _Reuse:
+    known = set() if last is None else set(last.files.get(b"", ()))
+    reasons: Counter[str] = Counter()
+    reused = 0
+    for source, content, split in zip(feed.splits, feed.contents, splits, strict=True):
+        count = count_split_records(source) or 0
+        if content is None or split is None:
+            reasons["cannot be cached"] += count
+            continue
+        own = sum((count if part.last is None else part.last) - part.first for part in split.ranges)
+        reused += own
+        reason = UNFINISHED if content.digest in known else "new or changed, or near such items"
+        reasons[reason] += count - own
+    return _Reuse("item", reused, +reasons)
+
+
+def _reason(name: bytes, run: FeedRun, last: FeedRun | None) -> str:
+    """Say why a file is not in the cache as a whole."""
+    if last is None or name not in last.files:
+        return "new"
+    return UNFINISHED if last.files[name] == run.files[name] else "changed"

@@ -1,0 +1,214 @@
+"""Runs a map attempt that takes what it can from the cache, and stores what it maps.
+
+The attempt's records are cut into *pieces*. A piece is an entry of the cache, or is mapped like a
+small task and then becomes one. Mapping a piece ends after ``PIECE_S``, so little is lost in a
+crash::
+
+    records   │ entry │ mapped, 4 s │ mapped │     entry     │ mapped, to the end │
+
+The scheduler divides tasks without regard to entries. So an entry belongs to the attempt that has
+its first record, even if it reaches beyond that attempt's last one, and the next attempt begins
+after it. All attempts agree on this, because the job's specification lists the entries.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from map_reduce.execution.cache.entry_file import OutputSummary, append_summary, read_summary
+from map_reduce.execution.cache.outputs import (
+    OutputJoiner,
+    PairJoiner,
+    PieceOutput,
+    PieceWriter,
+    SegmentJoiner,
+)
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map.counting import CountingMap
+from map_reduce.execution.progress import ProgressTracker, return_none
+from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.messages.cache import CachedRange
+from map_reduce.messages.entry_names import ADDED_UP, OutputName
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import get_split_bytes
+from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally
+from map_reduce.messages.work import Counts, MapOutput, MapWork
+from map_reduce.pickling.aliases import adopt_tokens
+from map_reduce.readers.storage.stamps import is_unchanged
+
+PIECE_S = 4.0
+
+
+class MappedPiece(NamedTuple):
+    """The outcome of mapping some records.
+
+    Attributes:
+        settled: the tally without the last record, if that was left out for a reason that can pass,
+            such as a lost connection. A later run tries that record again.
+        is_storable: False if a file was left out for such a reason.
+    """
+
+    output: MapOutput
+    settled: Tally | None = None
+    is_storable: bool = True
+
+
+class PieceMapper(Protocol):
+    def __call__(self, work: MapWork, functions: LoadedFunctions, output: Path) -> MappedPiece:
+        """Map the records in the tracker's window. Raises what any attempt does."""
+
+
+class CachedAttempt:
+    """One attempt with a cache. The arguments are those of ``run_attempt``."""
+
+    def __init__(
+        self,
+        work: MapWork,
+        local: LocalInput,
+        output: Path,
+        small: bytearray | None,
+        tracker: ProgressTracker,
+        functions: LoadedFunctions,
+        map_piece: PieceMapper,
+    ) -> None:
+        assert work.cache is not None
+        self._work, self._cache = work, work.cache
+        self._files = local.entries
+        self._output = output
+        self._tracker = tracker
+        self._functions = functions
+        self._map_piece = map_piece
+        self._last = work.last  # moves forward if records are given back
+        self._counts = Counts()
+        self._tallies: list[Tally] = []
+        self._joiner: OutputJoiner
+        if functions.open_writer is None:
+            self._joiner = SegmentJoiner(output, small, work.partitions)
+        else:
+            writer = functions.open_writer(output, local.digests)
+            self._joiner = PairJoiner(output, writer, work.partitions)
+            self._functions = functions._replace(open_writer=_open_piece_writer)
+
+    def run(self) -> tuple[MapOutput, Path | None]:
+        """Return the attempt's outcome, and its file if it has one."""
+        with closing(self._joiner):
+            self._add_pieces()
+            joined = self._joiner.finish()
+        counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
+        tally, rest = _add_tallies(self._tallies), self._tracker.window.rest
+        return MapOutput("", joined.sizes, counts, tally, rest, joined.kept), joined.path
+
+    def _add_pieces(self) -> None:
+        position = self._work.first
+        for cached, path in zip(self._cache.split.ranges, self._files, strict=True):
+            if cached.first >= self._work.first:
+                self._map_gap(position, cached.first)
+                if self._last is not None and self._last <= cached.first:
+                    return
+                self._restore(cached, path)
+            if cached.last is None:
+                return
+            position = cached.last
+        self._map_gap(position, None)
+
+    def _restore(self, cached: CachedRange, path: Path | None) -> None:
+        """Add an entry's output, or map its records if it is of no use."""
+        name = OutputName.parse(cached.entry.name)
+        assert name is not None
+        summary = None if path is None else read_summary(path)
+        if path is None or summary is None or (self._work.again and name.combiner == ADDED_UP):
+            self._count(entries_unusable=int(summary is None))
+            position: int | None = cached.first
+            while position is not None and position != cached.last:
+                # No other attempt would map records that are given back here.
+                position = self._map(position, cached.last, patience_s=math.inf)
+            return
+        tokens = self._cache.tokens
+        adopt_tokens(summary.tokens, tokens)
+        is_current = summary.partitions == self._work.partitions and summary.tokens == tokens
+        as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
+        self._joiner.add(PieceOutput(path, summary.size_bytes, is_current, as_ones))
+        self._tallies.append(summary.tally)
+        records = summary.records
+        self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
+
+    def _map_gap(self, first: int, last: int | None) -> None:
+        """Map those of the records first … last - 1 that are, and stay, this attempt's."""
+        position: int | None = first
+        while position is not None:
+            end = min((end for end in (last, self._last) if end is not None), default=None)
+            if end is not None and position >= end:
+                return
+            position = self._map(position, end, self._work.patience_s)
+
+    def _map(self, first: int, last: int | None, patience_s: float) -> int | None:
+        """Map and store one piece. Returns the record after it, or None at the split's end."""
+        tracker, path = self._tracker, self._output.with_name("piece")
+        window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
+        window.make_piece(PIECE_S, tracker.window.rest, self._counts.bytes_in)
+        tracker.window = window
+        piece = self._map_piece(replace(self._work, first=first, last=last), self._functions, path)
+        tracker.on_restart = return_none  # it would hide the lines that later pieces print
+        if window.rest is not None:
+            self._last = window.rest.first
+        counts, kept = piece.output.counts, piece.output.kept
+        if kept is not None and kept.part.ref is None:
+            path.write_bytes(kept.part.inline)
+        has_sums = self._joiner.add(PieceOutput(path, counts.bytes_out))
+        self._tallies.append(piece.output.tally)
+        self._count(
+            records_in=counts.records_in,
+            bytes_in=counts.bytes_in,
+            spilled_bytes=counts.spilled_bytes,
+        )
+        end = None if window.last is None or first + counts.records_in < window.last else window.last
+        self._store(piece, path, first, end, has_sums)
+        return end
+
+    def _store(
+        self, piece: MappedPiece, path: Path, first: int, last: int | None, has_sums: bool
+    ) -> None:
+        """Hand a piece's file to the node as an entry, or delete it."""
+        counts, tally, split = piece.output.counts, piece.output.tally, self._cache.split
+        records = counts.records_in
+        if piece.settled is not None:
+            records, tally = records - 1, replace(piece.settled, counters=tally.counters)
+            last = first + records
+        if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
+            path.unlink()
+            return
+        combiner = ADDED_UP if has_sums else ""
+        if self._functions.combine is not None:
+            combiner = self._cache.combiner
+        has_skipped = tally.records_skipped > 0
+        place = split.place if has_skipped or self._tracker.has_told_origin else None
+        partitions = self._work.partitions
+        name = OutputName(first, last, partitions, combiner, has_skipped, place)
+        sizes = counts.bytes_out, partitions, records, counts.bytes_in
+        append_summary(path, OutputSummary(*sizes, tally, self._cache.tokens))
+        self._tracker.on_entry(str(name), path)
+
+    def _count(self, **more: int) -> None:
+        counts = self._counts
+        sums = {name: getattr(counts, name) + value for name, value in more.items()}
+        self._counts = replace(counts, **sums)
+        self._tracker.begin_piece(self._counts.records_in, self._counts.bytes_in)
+
+
+def _open_piece_writer(path: Path, digests: bool) -> PieceWriter:
+    return PieceWriter(path, digests=False)
+
+
+def _add_tallies(tallies: list[Tally]) -> Tally:
+    counters: Counter[str] = Counter()
+    for tally in tallies:
+        counters.update(dict(tally.counters))
+    listed = [bad for tally in tallies for bad in tally.skipped][:BAD_RECORDS_KEPT_MAX]
+    skipped = sum(tally.records_skipped for tally in tallies)
+    return Tally(tuple(sorted(counters.items())), skipped, skipped=tuple(listed))

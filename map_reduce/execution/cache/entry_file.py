@@ -1,0 +1,76 @@
+"""Defines the file in which the cache keeps the output of some records.
+
+    ┌ output ───────────────────────────────┐┌ summary ┐┌ 4 bytes ──────────────┐
+    │ segments, or pickled ([keys], [values]) ││ msgpack ││ length of the summary │
+    └───────────────────────────────────────┘└─────────┘└───────────────────────┘
+
+The summary comes last, so a finished output becomes an entry without being copied. The cache's store
+checks the file's bytes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from map_reduce.execution.shuffle.segments import HEADER, SegmentHeader, read_header
+from map_reduce.execution.shuffle.serialization import load
+from map_reduce.messages.cache import ObjectTokens
+from map_reduce.messages.tally import Tally
+
+_LENGTH_BYTES = 4
+
+
+class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
+    """What an attempt reports about an output. The order of these fields is a format.
+
+    Attributes:
+        tokens: those by which the output's pickles refer to the script's classes and markers.
+    """
+
+    size_bytes: int
+    partitions: int
+    records: int
+    bytes_in: int
+    tally: Tally
+    tokens: ObjectTokens
+
+
+def append_summary(path: Path, summary: OutputSummary) -> None:
+    """Make an entry of the file with an output. Raises OSError."""
+    data = msgspec.msgpack.encode(summary)
+    with open(path, "ab") as file:
+        file.write(data + len(data).to_bytes(_LENGTH_BYTES, "big"))
+
+
+def read_summary(path: Path) -> OutputSummary | None:
+    """Return the summary of an entry; None if it cannot be read, or has another format."""
+    try:
+        with open(path, "rb") as file:
+            file.seek(-_LENGTH_BYTES, os.SEEK_END)
+            length = int.from_bytes(file.read(), "big")
+            start = file.seek(-_LENGTH_BYTES - length, os.SEEK_END)
+            summary = msgspec.msgpack.decode(file.read(length), type=OutputSummary)
+    except (OSError, msgspec.DecodeError):
+        return None
+    return summary if summary.size_bytes == start else None
+
+
+def read_segments(path: Path, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
+    """Yield the segments of an output: each header, and the segment's bytes including it."""
+    with open(path, "rb") as file:
+        while file.tell() < size_bytes:
+            start = file.read(HEADER.size)
+            header = read_header(start, "an entry of the cache")
+            yield header, start + file.read(header.body_bytes)
+
+
+def read_pairs(path: Path, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
+    """Yield the keys and the values of an output that is not shuffled, in order."""
+    with open(path, "rb") as file:
+        while file.tell() < size_bytes:
+            yield load(file, "the items in the cache")

@@ -1,0 +1,154 @@
+"""Joins the outputs of an attempt's pieces, cached or just mapped, to the attempt's output."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import repeat
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from map_reduce.errors import BadPairError
+from map_reduce.execution.cache.entry_file import read_pairs, read_segments
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.map.output_writer import MapOutputWriter
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.shuffle.keys import are_plain, assign_partitions, hash_keys
+from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
+from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
+from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
+from map_reduce.messages.work import KeptOutput
+
+
+class PieceOutput(NamedTuple):
+    """The first ``size_bytes`` of a file, with the output of some records.
+
+    Attributes:
+        is_current: whether its segments can be passed on as they are.
+        as_ones: whether each of its values has to be replaced by 1, for a job that counts them.
+    """
+
+    path: Path
+    size_bytes: int
+    is_current: bool = True
+    as_ones: bool = False
+
+
+class JoinedOutput(NamedTuple):
+    """The output of an attempt. ``path`` is its file, if it has one."""
+
+    sizes: tuple[int, ...]
+    values: int
+    size_bytes: int
+    path: Path | None
+    kept: KeptOutput | None = None
+
+
+class OutputJoiner(Protocol):
+    """Takes the outputs of pieces, in the order of their records."""
+
+    def add(self, piece: PieceOutput) -> bool:
+        """Copy an output. Returns whether its ints were added up without a combiner."""
+
+    def finish(self) -> JoinedOutput: ...
+
+    def close(self) -> None: ...
+
+
+class SegmentJoiner:
+    """Joins outputs that are shuffled. Each piece becomes a run, as if it had been spilled."""
+
+    def __init__(self, path: Path, small: bytearray | None, partitions: int) -> None:
+        self._path = path
+        self._small = small
+        self._runs = RunFile(path.with_name("joined"), partitions)
+        self._values = 0
+
+    def add(self, piece: PieceOutput) -> bool:
+        has_sums = False
+
+        def segments() -> Iterator[tuple[int, bytes]]:
+            nonlocal has_sums
+            for header, data in read_segments(piece.path, piece.size_bytes):
+                has_sums = has_sums or header.added
+                self._values += header.values
+                if piece.is_current and not piece.as_ones:
+                    yield header.partition, data
+                else:
+                    yield from _repartition(data, self._runs.partitions, piece.as_ones)
+
+        self._runs.add(segments())
+        return has_sums
+
+    def finish(self) -> JoinedOutput:
+        runs = self._runs
+        with closing(MapOutputWriter(self._path, self._small)) as output:
+            for partition in range(runs.partitions):
+                for data in runs.segments(partition):
+                    output.write(data)
+            path = output.finish()
+        sizes = tuple(map(runs.bytes_of, range(runs.partitions)))
+        return JoinedOutput(sizes, self._values, runs.bytes, path)
+
+    def close(self) -> None:
+        self._runs.close()
+
+
+def _repartition(data: bytes, partitions: int, as_ones: bool) -> Iterator[tuple[int, bytes]]:
+    """Encode a segment again, for this process's classes and this job's partitions."""
+    header, segment, _ = decode_own_segment(data)
+    keys, counts, values = segment.lists
+    if as_ones:
+        counts, values = None, counts or [1] * len(keys)
+    targets = assign_partitions(hash_keys(keys, are_plain(keys)), partitions)
+    parts: dict[int, tuple[list[Any], list[int], list[Any]]] = {}
+    start = 0
+    for partition, key, count in zip(targets, keys, counts or repeat(1), strict=False):
+        own_keys, own_counts, own_values = parts.setdefault(partition, ([], [], []))
+        own_keys.append(key)
+        own_counts.append(count)
+        own_values += values[start : start + count]
+        start += count
+    for partition, lists in parts.items():
+        encoded = encode_segment(partition, *lists)
+        yield partition, mark_as_sums(encoded) if header.added else encoded
+
+
+class PairJoiner:
+    """Joins the outputs of a stage without a shuffle, by handing their pairs to its writer."""
+
+    def __init__(self, path: Path, writer: ResultWriter, partitions: int) -> None:
+        self._path = path
+        self._writer = writer
+        self._partitions = partitions
+
+    def add(self, piece: PieceOutput) -> bool:
+        for keys, values in read_pairs(piece.path, piece.size_bytes):
+            self._writer.keys.extend(keys)
+            self._writer.values.extend(values)
+            self._writer.flush()
+        return False
+
+    def finish(self) -> JoinedOutput:
+        writer = self._writer
+        kept = KeptOutput(writer.finish(), writer.sample())
+        path = self._path if kept.part.ref else None
+        return JoinedOutput((0,) * self._partitions, writer.records, writer.bytes, path, kept)
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+class PieceWriter(ResultWriter):
+    """Writes the pairs of a piece for a :class:`PairJoiner`."""
+
+    def _explain_unpicklable(
+        self, keys: list[Any], values: list[Any], error: Exception
+    ) -> UserCodeFailure:
+        for item in (*values, *keys):
+            if reason := pickling_error(item):
+                where = f"for the cache, the item {format_value(item)}"
+                headline = explain_unpicklable(item, "value", reason)
+                return UserCodeFailure(BadPairError, where, headline, unpicklable=True)
+        return UserCodeFailure(BadPairError, "for the cache", original=error)

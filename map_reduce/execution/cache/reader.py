@@ -1,0 +1,44 @@
+"""Lets the pieces of one attempt share a reader, so that its split is read only once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from map_reduce.execution.batches import Batch
+
+
+class ResumingReader:
+    """Continues the reader of the previous pass over a split, if the new pass begins later."""
+
+    def __init__(self) -> None:
+        self._batches: Iterator[Batch] = iter(())
+        self._mode: object = None
+        self._first = -1  # at which the previous pass began
+        self._current: Batch | None = None  # the last batch that was read
+        self._records_before = 0  # that batch
+        self._bytes_before = 0
+
+    def read(
+        self, first: int, mode: object, open_batches: Callable[[], Iterator[Batch]]
+    ) -> Iterator[Batch]:
+        """Yield the batches of the split. Those before record ``first`` can be placeholders.
+
+        Args:
+            mode: is equal for calls whose ``open_batches`` read in the same way.
+        """
+        is_later = first > self._first >= 0 and first >= self._records_before
+        if not is_later or mode != self._mode:
+            self._batches, self._current = open_batches(), None
+            self._records_before = self._bytes_before = 0
+        self._first, self._mode = first, mode
+        if self._records_before:
+            numbers = range(self._records_before)
+            yield Batch(numbers, numbers, numbers, self._bytes_before)
+        if self._current is not None:
+            yield self._current
+        for batch in self._batches:
+            if self._current is not None:
+                self._records_before += len(self._current.values)
+                self._bytes_before = self._current.bytes_in
+            self._current = batch
+            yield batch

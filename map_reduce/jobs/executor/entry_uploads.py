@@ -1,0 +1,57 @@
+"""Puts the entries that a running attempt makes into the cache."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from map_reduce.cache.store import EntryOwner
+from map_reduce.jobs.steps import Driver, ThreadGroup, as_steps
+from map_reduce.messages import CacheWork
+
+if TYPE_CHECKING:
+    from map_reduce.cache.store import CacheStore
+
+
+class EntryUploads:
+    """The entries of one attempt that are on their way into the cache.
+
+    The attempt's end is reported after them. Otherwise its job, and with that a node in a script,
+    could end before they are stored.
+    """
+
+    def __init__(self, store: CacheStore, driver: Driver, job_id: str, work: CacheWork) -> None:
+        self._store = store
+        self._driver = driver
+        self._key = work.split.key
+        self._owner = EntryOwner(job_id, work.label)
+        self._lock = threading.Lock()
+        self._pending = 0
+        self._then: Callable[[], None] | None = None
+
+    def add(self, name: str, path: Path) -> None:
+        """Store a file in another thread."""
+        with self._lock:
+            self._pending += 1
+        self._driver.start(ThreadGroup.STORERS, as_steps(partial(self._put, name, path)))
+
+    def when_stored(self, then: Callable[[], None]) -> None:
+        """Call ``then`` when all entries are stored: at once, or from the thread of the last."""
+        with self._lock:
+            if self._pending:
+                self._then = then
+                return
+        then()
+
+    def _put(self, name: str, path: Path) -> None:
+        try:
+            self._store.put(self._key, name, path, self._owner)
+        finally:
+            with self._lock:
+                self._pending -= 1
+                then = None if self._pending else self._then
+            if then is not None:
+                then()
