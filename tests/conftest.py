@@ -232,6 +232,7 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
         patch.setenv("MAP_REDUCE_CLUSTER_FILE", str(folder / "cluster.json"))
         patch.setenv("MAP_REDUCE_TOKEN_FILE", str(folder / "token"))
         patch.setenv("XDG_STATE_HOME", str(folder / "state"))
+        patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
         patch.setenv(MARK, f"{os.getpid()}-{time.time_ns()}")
         with nothing_left_behind("the suite, with the fixtures that tests share,"):
             yield folder

@@ -1,4 +1,4 @@
-"""The places in the user's state folder where this library keeps files.
+"""The places in the user's state and cache folders where this library keeps files.
 
 A script imports this before it starts its workers, so this imports little.
 """
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 ADDRESS_VARIABLE = "MAP_REDUCE_ADDRESS"
 FILE_VARIABLE = "MAP_REDUCE_CLUSTER_FILE"
+CACHE_VARIABLE = "MR_CACHE_FOLDER"
 
 
 def state_folder(environ: Mapping[str, str] = os.environ) -> Path:
@@ -39,6 +40,15 @@ def scripts_folder(environ: Mapping[str, str] = os.environ) -> Path:
     """Return the folder in which this user's scripts describe their jobs: see
     ``server/status_file.py``."""
     return state_folder(environ) / "scripts"
+
+
+def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
+    """Return ``MR_CACHE_FOLDER``, else the folder ``map-reduce`` in the user's cache folder."""
+    from pathlib import Path  # late: see the module's docstring
+
+    caches = environ.get("XDG_CACHE_HOME") or "~/.cache"
+    folder = environ.get(CACHE_VARIABLE) or os.path.join(caches, "map-reduce")
+    return Path(os.path.abspath(os.path.expanduser(folder)))
 
 
 def cluster_file_path(environ: Mapping[str, str] = os.environ) -> Path:
