@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from map_reduce.messages.cache import CacheEntry
+
+LABEL_BYTES_MAX = 112
+
+_KEY = re.compile(r"[0-9a-f]{32}")
+_ENTRY_NAME = re.compile(r"[0-9a-z][0-9a-z.-]{0,63}")
 
 
 class EntryOwner(NamedTuple):
@@ -38,6 +44,63 @@ class CacheStore(Protocol):
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         """Store a file, so that it outlasts a loss of power. The file is moved or deleted.
+        It replaces an entry with the same key and name.
 
         Returns whether it was stored.
         """
+
+
+class JobUsage(NamedTuple):
+    """The entries of the jobs with one label. ``used_at_s`` is in seconds since 1970."""
+
+    label: str
+    entries: int
+    size_bytes: int
+    used_at_s: float
+
+
+class CacheListing(NamedTuple):
+    """What a cache holds, with the most recently used first, and where it is."""
+
+    jobs: list[JobUsage]
+    limit_bytes: int
+    place: str
+
+
+class ManagedStore(CacheStore, Protocol):
+    """A store that people can list and clear. These methods raise an error if they fail."""
+
+    def listing(self) -> CacheListing:
+        """Return what the cache holds."""
+
+    def clear(self, label: str | None = None) -> None:
+        """Delete the entries of the jobs with this label, or all entries."""
+
+
+def is_key(text: str) -> bool:
+    """Whether the text is a ``CacheKey``."""
+    return _KEY.fullmatch(text) is not None
+
+
+def is_entry_name(text: str) -> bool:
+    """Whether the text is an ``EntryName``."""
+    return _ENTRY_NAME.fullmatch(text) is not None
+
+
+def short_label(label: str) -> str:
+    """Return as much of a job's label as a store keeps."""
+    return label.encode(errors="replace")[:LABEL_BYTES_MAX].decode(errors="ignore")
+
+
+def sum_by_label(parts: Iterable[JobUsage]) -> list[JobUsage]:
+    """Add up the parts with equal labels. The most recently used come first."""
+    sums: dict[str, JobUsage] = {}
+    for part in parts:
+        label, entries, size_bytes, used_at_s = sums.get(part.label, (part.label, 0, 0, 0.0))
+        sums[label] = JobUsage(
+            label,
+            entries + part.entries,
+            size_bytes + part.size_bytes,
+            max(used_at_s, part.used_at_s),
+        )
+    return sorted(sums.values(), key=lambda job: -job.used_at_s)

@@ -329,6 +329,13 @@ class NodeConfig(_Settings):
         description="address that serves /metrics and /health: HOST:PORT, or a port on loopback; "
         "unset: none",
     )
+    cache_mb_max: int = _setting(
+        10_240,
+        "CACHE_MB_MAX",
+        1,
+        1 << 30,
+        "MiB that the cache can take in the cache folder, or on a node of a ring",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -86,6 +86,7 @@ from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
+from map_reduce.server.cache import LazyCache, open_folder_cache
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import block_handlers, record_handlers
@@ -250,6 +251,7 @@ class Node:
             alone=alone,
         )
         self._closers.callback(self.records.close)
+        self.cache = LazyCache(partial(open_folder_cache, self.config))
 
     def _build_executor(self, scratch: ScratchFolder, alone: bool) -> None:
         """Make the part that runs attempts on this node."""

@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce._version import PYTHON
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.errors import ClusterError, NoNodeError, Unreachable
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
 from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
@@ -37,6 +38,7 @@ from map_reduce.transport.resolver import is_ip_address
 from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
+    from map_reduce.cache.store import CacheStore
     from map_reduce.messages import WrittenLine
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.node import Node
@@ -124,6 +126,22 @@ class Session:
         """Whether jobs run only on this machine, in processes of this user."""
         is_foreign = self._remote or (self._node is not None and self._node.config.worker_user)
         return self._node is not None and not is_foreign
+
+    @cached_property
+    def cache(self) -> CacheStore:
+        """The cache that this cluster's jobs use.
+
+        Raises:
+            ConfigError: the workers are those of another engine.
+        """
+        if self._remote:
+            raise ConfigError(
+                "the cache needs an embedded node or a ring, but this job would run on Dask, Ray, "
+                "Spark or an executor. Leave out Options(cache=...), or run the job without that "
+                "engine: in this script, or on a ring (`map-reduce cluster start`)"
+            )
+        assert self._node is not None
+        return self._node.cache
 
     def _client_records(self) -> Records:
         import secrets  # late: it loads OpenSSL, which an embedded node does not need

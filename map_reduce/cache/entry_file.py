@@ -1,0 +1,45 @@
+"""Writes and reads the file of one entry in the cache folder.
+
+    checksum (16 bytes) │ label of its job (112 bytes) │ the entry's bytes
+
+The checksum also covers the key and the name, so a file in the wrong place counts as damaged.
+"""
+
+from __future__ import annotations
+
+from typing import BinaryIO
+
+from map_reduce.cache.store import LABEL_BYTES_MAX, short_label
+from map_reduce.messages.identifiers import DIGEST_BYTES, PIECE_BYTES, new_digest
+
+HEADER_BYTES = DIGEST_BYTES + LABEL_BYTES_MAX
+
+
+def write_entry(key: str, name: str, label: str, source: BinaryIO, file: BinaryIO) -> None:
+    """Write the bytes of ``source`` to an empty file."""
+    padded = short_label(label).encode().ljust(LABEL_BYTES_MAX, b"\0")
+    file.write(bytes(DIGEST_BYTES) + padded)
+    checksum = _copy(key, name, padded, source, file)
+    file.seek(0)
+    file.write(checksum)
+    file.flush()
+
+
+def read_entry(key: str, name: str, file: BinaryIO, target: BinaryIO) -> bool:
+    """Copy the entry's bytes to ``target``, and return whether they are intact."""
+    checksum, padded = file.read(DIGEST_BYTES), file.read(LABEL_BYTES_MAX)
+    return _copy(key, name, padded, file, target) == checksum
+
+
+def read_label(file: BinaryIO) -> str:
+    """Return the label of the entry's job, which is not checked."""
+    return file.read(HEADER_BYTES)[DIGEST_BYTES:].rstrip(b"\0").decode(errors="replace")
+
+
+def _copy(key: str, name: str, label: bytes, source: BinaryIO, target: BinaryIO) -> bytes:
+    digest = new_digest()
+    digest.update(f"{key}/{name}/".encode() + label)
+    while piece := source.read(PIECE_BYTES):
+        digest.update(piece)
+        target.write(piece)
+    return digest.digest()

@@ -1,0 +1,142 @@
+"""Keeps the cache folder within its limit, by deleting the least recently used keys.
+
+Processes share an estimate of the folder's size without a lock, so a stopped process cannot block
+others: the file ``usage`` has one byte for each 4 KiB, and each new entry appends to it. The folder
+is measured only if the estimate reaches the limit, or has not been corrected for a day.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from map_reduce.blocks.disk_space import KEEP_SHARE_MAX, DiskSpace
+
+UNIT_BYTES = 4096
+"""The bytes that one byte of the estimate stands for."""
+
+SHARE_AFTER_EVICTION = 0.9
+"""An eviction goes on down to this part of the limit, so that many entries fit before the next."""
+
+FREE_BYTES_MIN = 1 << 30
+"""The cache leaves this much of its disk free, or a tenth of a small disk."""
+
+MEASURE_INTERVAL_S = 86400.0
+"""A loss of power, or files deleted by hand, can make the estimate wrong."""
+
+
+class StoredKey(NamedTuple):
+    """The folder of a key: when it was last used, and the disk space of each of its files. The
+    first file also counts for the folder itself."""
+
+    used_at_s: float
+    path: str
+    files: dict[str, int]
+
+
+def stored_keys(keys: Path) -> Iterator[StoredKey]:
+    """Yield the folders of all keys, except those that are deleted meanwhile."""
+    for key in os.listdir(keys):
+        path = os.path.join(keys, key)
+        with suppress(FileNotFoundError, NotADirectoryError):
+            status = os.stat(path)
+            files = {name: _disk_bytes(os.lstat(f"{path}/{name}")) for name in os.listdir(path)}
+            if files:
+                files[next(iter(files))] += _disk_bytes(status)
+            yield StoredKey(status.st_mtime, path, files)
+
+
+def _disk_bytes(status: os.stat_result) -> int:
+    # Some file systems report the blocks of a new file late.
+    return max(status.st_blocks * 512, _units(status.st_size) * UNIT_BYTES)
+
+
+def _units(size_bytes: int) -> int:
+    return -(-size_bytes // UNIT_BYTES)
+
+
+def open_private(path: str, flags: int) -> int:
+    """An ``opener`` for files that only this user can read."""
+    return os.open(path, flags, 0o600)
+
+
+class FolderSpace:
+    """Makes room for new entries. Safe to use from many threads and processes.
+
+    Args:
+        folder: where the estimate is kept.
+        keys: the folder with the folders of all keys.
+        measure: returns the space of a folder's disk.
+    """
+
+    def __init__(
+        self, folder: Path, keys: Path, limit_bytes: int, measure: Callable[[Path], DiskSpace]
+    ) -> None:
+        self._usage = folder / "usage"
+        self._measured = folder / "measured"  # locked during an eviction, and touched after it
+        self._keys = keys
+        self._limit_bytes = limit_bytes
+        self._measure = measure
+        self._lock = threading.Lock()
+
+    def reserve(self, size_bytes: int, is_new_key: bool) -> None:
+        """Make room for a file, and count it. Raises OSError if there is none."""
+        units = _units(size_bytes) + is_new_key
+        needed = units * UNIT_BYTES
+        if needed > self._limit_bytes:
+            raise OSError(errno.EFBIG, "an entry is larger than the limit, MR_CACHE_MB_MAX")
+        with self._lock, open(self._usage, "ab", buffering=0, opener=open_private) as usage:
+            if self._is_stale():
+                self._evict(usage.fileno(), self._limit_bytes)
+            used = os.fstat(usage.fileno()).st_size * UNIT_BYTES
+            disk = self._measure(self._keys)
+            spare = disk.free_bytes - min(FREE_BYTES_MIN, int(KEEP_SHARE_MAX * disk.total_bytes))
+            allowed = min(self._limit_bytes, used + spare)
+            if used + needed > allowed:
+                target = int(SHARE_AFTER_EVICTION * (allowed - needed))
+                has_evicted = self._evict(usage.fileno(), max(0, target)) if used else True
+                if needed > allowed:
+                    raise OSError(errno.ENOSPC, "its disk is nearly full")
+                if not has_evicted and used * SHARE_AFTER_EVICTION > allowed:
+                    raise OSError(errno.EBUSY, "it is full, and another process is making room")
+            usage.write(bytes(units))
+
+    def correct(self) -> None:
+        """Measure the folder, after entries were deleted. Raises OSError."""
+        with self._lock, open(self._usage, "ab", opener=open_private) as usage:
+            self._evict(usage.fileno(), None)
+
+    def _is_stale(self) -> bool:
+        try:
+            return abs(time.time() - self._measured.stat().st_mtime) > MEASURE_INTERVAL_S
+        except FileNotFoundError:
+            return True
+
+    def _evict(self, usage: int, target_bytes: int | None) -> bool:
+        """Delete keys until the rest fits, and correct the estimate. Returns False if another
+        process is doing so."""
+        with open(self._measured, "ab", opener=open_private) as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return False
+            units_before = os.fstat(usage).st_size
+            keys = sorted(stored_keys(self._keys))
+            used = sum(sum(key.files.values()) for key in keys)
+            for key in keys:
+                if target_bytes is None or used <= target_bytes:
+                    break
+                shutil.rmtree(key.path, ignore_errors=True)  # others can be at work in it
+                used -= sum(key.files.values())
+            added_meanwhile = os.fstat(usage).st_size - units_before
+            os.ftruncate(usage, _units(used) + added_meanwhile)
+            os.utime(lock.fileno())
+        return True

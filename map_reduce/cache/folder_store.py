@@ -1,0 +1,248 @@
+"""Keeps the cache of a script's own node in a folder of its user (``docs/design/cache.md``).
+
+    entries-1/keys/KEY/NAME   an entry; the time of the folder KEY is that of its last use
+    entries-1/new/            entries that are being written, each locked by its writer
+
+The number is the version of this format.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shutil
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from map_reduce.blocks.disk_space import DiskSpace, measure
+from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
+from map_reduce.cache.folder_space import FolderSpace, StoredKey, open_private, stored_keys
+from map_reduce.cache.store import (
+    CacheListing,
+    EntryOwner,
+    JobUsage,
+    is_entry_name,
+    is_key,
+    short_label,
+    sum_by_label,
+)
+from map_reduce.errors import ConfigError
+from map_reduce.messages.cache import CacheEntry
+from map_reduce.util.fs import sync_path
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+FORMAT_VERSION = 1
+DIGESTS_FOLDER = "files"
+"""The folder beside the entries in which clients remember the digests of input files."""
+
+UNLOCKED_S_MAX = 600.0
+"""A writer locks its new file within this time, and before it writes to it."""
+
+
+class FolderStore:
+    """A ``CacheStore`` in a folder, which is made when the first entry is stored.
+
+    Args:
+        limit_mb: MiB of disk space that the entries can take.
+        measure: returns the space of a folder's disk.
+    """
+
+    def __init__(
+        self, folder: Path, limit_mb: int, measure: Callable[[Path], DiskSpace] = measure
+    ) -> None:
+        self._root = folder
+        self._folder = folder / f"entries-{FORMAT_VERSION}"
+        self._keys, self._new = self._folder / "keys", self._folder / "new"
+        self._limit_bytes = limit_mb << 20
+        self._space = FolderSpace(self._folder, self._keys, self._limit_bytes, measure)
+        self._warned = threading.Lock()  # taken by the first warning, and never released
+        self._has_swept = False
+
+    def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
+        found = {}
+        try:
+            self._check_private()
+            for key in filter(is_key, keys):
+                if entries := self._entries_of(key):
+                    found[key] = entries
+        except FileNotFoundError:
+            return {}  # nothing has been stored yet
+        except OSError as error:
+            self._warn("read", error)
+        return found
+
+    def _entries_of(self, key: str) -> list[CacheEntry]:
+        folder = f"{self._keys}/{key}"
+        try:
+            names = sorted(os.listdir(folder))
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+        with suppress(OSError):  # a read-only cache still serves
+            os.utime(folder)
+        entries = []
+        for name in filter(is_entry_name, names):
+            with suppress(FileNotFoundError):  # evicted meanwhile
+                size_bytes = os.stat(f"{folder}/{name}").st_size - HEADER_BYTES
+                if size_bytes >= 0:
+                    entries.append(CacheEntry(key, name, size_bytes))
+        return entries
+
+    def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
+        if not (is_key(entry.key) and is_entry_name(entry.name)):
+            return None
+        stored = self._keys / entry.key / entry.name
+        try:
+            self._check_private()
+            # A copy gets the group and mode that workers need. An open file outlasts its eviction.
+            with open(stored, "rb") as file:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with open(path, "wb") as target:
+                    if read_entry(entry.key, entry.name, file, target):
+                        return path
+                log.info("the cache entry %s is damaged, and is deleted", stored)
+                if os.path.samestat(os.fstat(file.fileno()), stored.stat()):
+                    stored.unlink()
+        except FileNotFoundError:
+            log.debug("the cache entry %s is gone", stored)
+        except OSError as error:
+            self._warn("read", error)
+        with suppress(OSError):
+            path.unlink()
+        return None
+
+    def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
+        try:
+            if not (is_key(key) and is_entry_name(name)):
+                raise ValueError(f"{key!r} and {name!r} are not the key and name of an entry")
+            self._store(key, name, path, owner.label)
+        except FileNotFoundError as error:  # the cache was cleared, or the job's files are gone
+            log.info("an entry was not stored in the cache: %s", error)
+            return False
+        except OSError as error:
+            self._warn("write to", error)
+            return False
+        finally:
+            with suppress(OSError):
+                path.unlink()
+        return True
+
+    def _store(self, key: str, name: str, path: Path, label: str) -> None:
+        self._prepare()
+        folder = self._keys / key
+        self._space.reserve(HEADER_BYTES + path.stat().st_size, is_new_key=not folder.exists())
+        new = self._new / os.urandom(12).hex()
+        try:
+            with open(path, "rb") as source, open(new, "xb", opener=open_private) as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                write_entry(key, name, label, source, file)
+                os.fsync(file.fileno())
+                is_new_key = not folder.exists()
+                folder.mkdir(mode=0o700, exist_ok=True)
+                new.replace(folder / name)
+        except BaseException:
+            new.unlink(missing_ok=True)
+            raise
+        sync_path(folder)
+        if is_new_key:
+            sync_path(self._keys)
+
+    def _prepare(self) -> None:
+        """Make the folders, also after the cache was cleared."""
+        if not (self._new.is_dir() and self._keys.is_dir()):
+            self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
+            _check_private(self._root)
+            for folder in (self._folder, self._keys, self._new):
+                folder.mkdir(mode=0o700, exist_ok=True)
+                sync_path(folder.parent)
+        self._check_private()
+        if not self._has_swept:
+            self._has_swept = True
+            self._delete_leftovers()
+
+    def _delete_leftovers(self) -> None:
+        """Delete the unfinished entries of processes that were killed."""
+        for path in self._new.iterdir():
+            with suppress(FileNotFoundError, BlockingIOError), open(path, "r+b") as file:
+                status = os.fstat(file.fileno())
+                if status.st_size or time.time() - status.st_mtime > UNLOCKED_S_MAX:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    path.unlink()
+
+    def _check_private(self) -> None:
+        _check_private(self._root)
+        _check_private(self._folder)
+
+    def _warn(self, verb: str, error: OSError) -> None:
+        if self._warned.acquire(blocking=False):
+            log.warning(
+                "cannot %s the cache in %s: %s. The job goes on, but its work may be done again. "
+                "MR_CACHE_FOLDER chooses another folder",
+                verb,
+                self._root,
+                error.strerror or error,
+            )
+
+    def listing(self) -> CacheListing:
+        """Return what the cache holds. Raises ConfigError if its folder cannot be read."""
+        jobs: list[JobUsage] = []
+        with self._reporting("read"):
+            jobs += (usage for _, _, usage in self._labelled_entries())
+        return CacheListing(sum_by_label(jobs), self._limit_bytes, str(self._root))
+
+    def clear(self, label: str | None = None) -> None:
+        """Delete the entries of the jobs with this label, or everything, also in other formats.
+        Raises ConfigError if that fails."""
+        with self._reporting("clear"):
+            if label is None:
+                _check_private(self._root)
+                for folder in [*self._root.glob("entries-[0-9]"), self._root / DIGESTS_FOLDER]:
+                    _delete_folder(folder)
+                return
+            for key, name, usage in self._labelled_entries():
+                if usage.label == short_label(label):
+                    Path(key.path, name).unlink(missing_ok=True)
+                    with suppress(OSError):  # it has other entries
+                        os.rmdir(key.path)
+            self._space.correct()
+
+    def _labelled_entries(self) -> Iterator[tuple[StoredKey, str, JobUsage]]:
+        self._check_private()
+        for key in stored_keys(self._keys):
+            for name, disk_bytes in key.files.items():
+                with suppress(FileNotFoundError), open(f"{key.path}/{name}", "rb") as file:
+                    yield key, name, JobUsage(read_label(file), 1, disk_bytes, key.used_at_s)
+
+    @contextmanager
+    def _reporting(self, verb: str) -> Iterator[None]:
+        try:
+            with suppress(FileNotFoundError):  # nothing has been stored yet
+                yield
+        except OSError as error:
+            raise ConfigError(
+                f"cannot {verb} the cache in {self._root}: {error.strerror}"
+            ) from error
+
+
+def _check_private(folder: Path) -> None:
+    """Raise OSError if others could put entries there: reading an entry can run code."""
+    status = folder.stat()
+    if status.st_uid != os.geteuid():
+        raise OSError(errno.EPERM, f"{folder} belongs to another user")
+    if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise OSError(errno.EPERM, f"other users can write to it; run `chmod 700 {folder}`")
+
+
+def _delete_folder(folder: Path) -> None:
+    """Delete a folder in which jobs can be at work. Once it is renamed, they make a new one."""
+    with suppress(FileNotFoundError):
+        doomed = folder.with_name(f".{folder.name}.deleted")
+        shutil.rmtree(doomed, ignore_errors=True)  # what an interrupted command has left
+        folder.rename(doomed)
+        shutil.rmtree(doomed)

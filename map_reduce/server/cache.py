@@ -1,0 +1,46 @@
+"""Opens a node's cache when a job first uses it, so that other jobs import none of it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from map_reduce.server.configs import NodeConfig
+from map_reduce.util.user_folders import cache_folder
+
+if TYPE_CHECKING:
+    from map_reduce.cache.store import CacheStore, EntryOwner, ManagedStore
+    from map_reduce.messages.cache import CacheEntry
+
+
+def open_folder_cache(config: NodeConfig) -> ManagedStore:
+    """Return the cache in this user's cache folder."""
+    from map_reduce.cache.folder_store import FolderStore  # late: see the module's docstring
+
+    return FolderStore(cache_folder(), config.cache_mb_max)
+
+
+class LazyCache:
+    """A ``CacheStore`` that opens the real one at its first use."""
+
+    def __init__(self, open_store: Callable[[], CacheStore]) -> None:
+        self._open_store = open_store
+        self._store: CacheStore | None = None
+        self._lock = threading.Lock()
+
+    def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
+        return self._opened().find(keys)
+
+    def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
+        return self._opened().fetch(entry, path)
+
+    def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
+        return self._opened().put(key, name, path, owner)
+
+    def _opened(self) -> CacheStore:
+        with self._lock:
+            if self._store is None:
+                self._store = self._open_store()
+            return self._store
