@@ -124,6 +124,10 @@ class RingBlocks:
         finally:
             path.unlink(missing_ok=True)
 
+    def put_copy(self, ref: BlockRef, path: Path) -> None:
+        """Store the bytes of a file as a block, and leave the file. Raises as :meth:`put`."""
+        self._put(ref, _FileBuffer(path), None)
+
     def close(self) -> None:
         """Stop all retries."""
         self._closing.set()

@@ -19,12 +19,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.blocks.disk_space import KEEP_SHARE_MAX, DiskSpace
+from map_reduce.cache.store import SHARE_AFTER_EVICTION
 
 UNIT_BYTES = 4096
 """The bytes that one byte of the estimate stands for."""
-
-SHARE_AFTER_EVICTION = 0.9
-"""An eviction goes on down to this part of the limit, so that many entries fit before the next."""
 
 FREE_BYTES_MIN = 1 << 30
 """The cache leaves this much of its disk free, or a tenth of a small disk."""

@@ -11,6 +11,9 @@ from map_reduce.messages.cache import CacheEntry
 
 LABEL_BYTES_MAX = 112
 
+SHARE_AFTER_EVICTION = 0.9
+"""An eviction goes on down to this part of the limit, so that many entries fit before the next."""
+
 _KEY = re.compile(r"[0-9a-f]{32}")
 _ENTRY_NAME = re.compile(r"[0-9a-z][0-9a-z.-]{0,63}")
 

@@ -25,6 +25,7 @@ from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
+    from map_reduce.cli import cache as cache_commands
     from map_reduce.cli import certs as certs_commands
     from map_reduce.cli import cluster as cluster_commands
     from map_reduce.cli import dashboard as dashboard_command
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from map_reduce.cli import status as status_command
     from map_reduce.cli import use as use_command
 else:
+    cache_commands = LazyModule("map_reduce.cli.cache")
     certs_commands = LazyModule("map_reduce.cli.certs")
     cluster_commands = LazyModule("map_reduce.cli.cluster")
     dashboard_command = LazyModule("map_reduce.cli.dashboard")
@@ -64,6 +66,7 @@ def build_parser() -> Parser:
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     _add_run(commands)
     _add_job_commands(commands)
+    _add_cache(commands)
     _add_cluster_commands(commands)
     _add_node(commands)
     _add_dashboard(commands)
@@ -178,7 +181,44 @@ def _add_run(commands: Any) -> None:
     add("--no-backups", action="store_true", help="do not start slow tasks a second time")
     add("--profile", action="store_true", help="measure how much time each function takes")
     add("--dashboard", action="store_true", help="print a link to a page about the job")
+    _add_cache_flags(run)
     run.set_defaults(command=lambda options: run_command.run_job(options))
+
+
+def _add_cache_flags(run: argparse.ArgumentParser) -> None:
+    add = run.add_argument
+    add("--cache", action="store_true", help="map only what earlier runs have not mapped")
+    add(
+        "--cache-version",
+        action=StoreOnce,
+        metavar="V",
+        help="use the cache, and ignore edits to the functions until V changes",
+    )
+    add(
+        "--depends-on",
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="use the cache, and map again if this file changes; can be repeated",
+    )
+
+
+def _add_cache(commands: Any) -> None:
+    """Add the commands that list and clear the cache."""
+    cache = commands.add_parser("cache", help="list or clear the cache")
+    cache.add_argument("--json", action="store_true", help="print JSON for programs")
+    cache.set_defaults(command=lambda options: cache_commands.list_cache(options))
+    # Defaults of the action would replace the flags that stand before it.
+    clear = cache.add_subparsers(metavar="ACTION").add_parser(
+        "clear", help="delete entries", argument_default=argparse.SUPPRESS
+    )
+    clear.add_argument("name", nargs="?", default=None, metavar="NAME", help="only those of jobs with this name")
+    clear.set_defaults(command=lambda options: cache_commands.clear_cache(options))
+    for command in (cache, clear):
+        add_cluster_flags(command)
+        command.add_argument(
+            "--scripts", action="store_true", help="the cache of scripts, even if a cluster is known"
+        )
 
 
 def _add_job_commands(commands: Any) -> None:

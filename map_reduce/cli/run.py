@@ -18,7 +18,7 @@ from map_reduce.cli.output import (
 from map_reduce.client.inputs.flags import INPUT_FLAGS
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
-from map_reduce.job import Options
+from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import flags_for
 from map_reduce.writers.formats import TASK_FORMATS, split_format
 
@@ -31,7 +31,13 @@ def run_job(options: argparse.Namespace) -> int:
                 "--on and --address both say where to run the job; use only one of them"
             )
         options.address = options.on
+    cache = _cache_from_flags(options)
     if options.mapper or options.combiner or options.reducer:
+        if cache is not None:
+            raise ConfigError(
+                "the cache cannot see what a shell command depends on, so it does not work with "
+                "--mapper, --combiner and --reducer; leave out the flags of the cache, or use --map"
+            )
         from map_reduce.mrjob.streaming import run_commands  # late: few runs need it
 
         run_commands(options)
@@ -49,6 +55,7 @@ def run_job(options: argparse.Namespace) -> int:
         memory_mb_max=options.memory,
         backups=False if options.no_backups else None,
         profile=options.profile,
+        cache=cache or False,
     )
     result_options: dict[str, Any] = {"sort": options.sort}
     function_names = {role: getattr(options, role) for role in ("map", "reduce", "combine")}
@@ -88,3 +95,9 @@ def run_job(options: argparse.Namespace) -> int:
         if options.profile:
             print(job.explain(), file=sys.stderr)
     return 0
+
+
+def _cache_from_flags(options: argparse.Namespace) -> Cache | None:
+    if options.cache or options.depends_on or options.cache_version is not None:
+        return Cache(files=options.depends_on, version=options.cache_version)
+    return None

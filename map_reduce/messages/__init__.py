@@ -22,7 +22,7 @@ else:
     MODULES = {
         *("base", "blocks", "cache", "history", "identifiers", "jobs", "local_files", "names"),
         *("nodes", "orders", "records", "requests", "ring", "splits", "stages", "tally"),
-        *("timeline", "timeouts", "work"),
+        *("timeline", "timeouts", "work", "cache_blocks"),
     }
 
     def __getattr__(name: str) -> Any:

@@ -9,12 +9,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from map_reduce.messages.work import AttemptId
 
 _JOB_ID = re.compile(r"[0-9a-f]{64}")
 _CHECK_ID = re.compile(r"check-[0-9a-f]{64}-[0-9]{1,9}")
 _BLOCK = re.compile(r"[0-9a-f]{64}(/[0-9a-z/.~-]{1,64})?")
+
+_CACHE_PREFIX = "cace" * 4
+"""Begins the id of each group of cache entries. The id of a job, a digest, never does."""
+
+_CACHE_ENTRY = r"[0-9a-f]{64}/([0-9a-f]{32})/([0-9a-z][0-9a-z.-]{0,63})/([0-9a-f]{1,14})"
 
 
 def is_job_id(text: str) -> bool:
@@ -31,7 +37,7 @@ def is_check_id(text: str) -> bool:
 def is_block(text: str) -> bool:
     """Whether the text can be the name of a job's block. A store keeps names in memory, and uses
     them as file names."""
-    return _BLOCK.fullmatch(text) is not None
+    return _BLOCK.fullmatch(text) is not None or is_cache_block(text)
 
 
 def check(job_id: str, number: int) -> str:
@@ -136,6 +142,44 @@ def attempt_suffix(attempt: AttemptId) -> str:
     part = f".{attempt.first}" if attempt.first else ""
     stage = f"{attempt.stage}-" if attempt.stage else ""
     return f"{stage}{attempt.task}.{attempt.epoch}.{attempt.number}{part}"
+
+
+class CacheEntryName(NamedTuple):
+    """The parts of the name of a block that holds an entry of the cache."""
+
+    key: str
+    name: str
+    stored_at_us: int
+
+
+def cache_group(random: bytes) -> str:
+    """The id of a group of cache entries. It takes the place of a job's id in their names."""
+    return (_CACHE_PREFIX + random.hex())[:64]
+
+
+def is_cache_group(text: str) -> bool:
+    return text.startswith(_CACHE_PREFIX) and is_job_id(text)
+
+
+def cache_label(group: str) -> str:
+    """The block with the name of the job that has made a group."""
+    return f"{group}/label"
+
+
+def cache_entry(group: str, key: str, name: str, stored_at_us: int) -> str:
+    return f"{group}/{key}/{name}/{stored_at_us:x}"
+
+
+def parse_cache_entry(block: str) -> CacheEntryName | None:
+    """The parts of the name of a cache entry's block; None for any other name."""
+    match = re.fullmatch(_CACHE_ENTRY, block) if block.startswith(_CACHE_PREFIX) else None
+    return None if match is None else CacheEntryName(match[1], match[2], int(match[3], 16))
+
+
+def is_cache_block(name: str) -> bool:
+    """Whether the block is an entry of the cache, or the label of a group."""
+    group = job_of(name)
+    return is_cache_group(group) and (name == cache_label(group) or bool(parse_cache_entry(name)))
 
 
 class NamesByJob:

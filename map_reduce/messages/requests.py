@@ -9,6 +9,7 @@ import msgspec
 from map_reduce.messages.base import *
 from map_reduce.messages.blocks import *
 from map_reduce.messages.cache import *
+from map_reduce.messages.cache_blocks import *
 from map_reduce.messages.history import *
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import *

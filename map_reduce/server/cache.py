@@ -7,12 +7,18 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from map_reduce.blocks.service import Locate, RingBlocks
 from map_reduce.server.configs import NodeConfig
+from map_reduce.transport.peers import Peers
 from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
+    from map_reduce.cache.ring_requests import CacheRequests
     from map_reduce.cache.store import CacheStore, EntryOwner, ManagedStore
     from map_reduce.messages.cache import CacheEntry
+
+GROUPS_MIN = 16
+"""At least this many groups of entries fit into a node's limit."""
 
 
 def open_folder_cache(config: NodeConfig) -> ManagedStore:
@@ -20,6 +26,29 @@ def open_folder_cache(config: NodeConfig) -> ManagedStore:
     from map_reduce.cache.folder_store import FolderStore  # late: see the module's docstring
 
     return FolderStore(cache_folder(), config.cache_mb_max)
+
+
+def open_ring_cache(
+    requests: CacheRequests,
+    peers: Peers,
+    locate: Locate,
+    blocks: RingBlocks,
+    *,
+    replicas: int,
+    limit_mb: int | None = None,
+) -> ManagedStore:
+    """Return the cache of a ring, for a node with its limit, or for a client."""
+    from map_reduce.cache.ring_store import GROUP_BYTES_MAX, RingStore  # late: as above
+
+    group_bytes_max = GROUP_BYTES_MAX if limit_mb is None else (limit_mb << 20) // GROUPS_MIN
+    return RingStore(
+        requests,
+        reader=blocks,
+        writer=RingBlocks(peers, locate, replicas=replicas, store_s_max=0.0),
+        replicas=replicas,
+        place="the cluster",
+        group_bytes_max=min(GROUP_BYTES_MAX, group_bytes_max),
+    )
 
 
 class LazyCache:

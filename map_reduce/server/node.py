@@ -86,7 +86,7 @@ from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.server.cache import LazyCache, open_folder_cache
+from map_reduce.server.cache import LazyCache, open_folder_cache, open_ring_cache
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import block_handlers, record_handlers
@@ -107,6 +107,7 @@ from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.blocks.repair import BlockRepair
+    from map_reduce.cache.ring_service import CacheService
     from map_reduce.jobs.master.long_poll import LongPolls
     from map_reduce.ring.service import RingService
     from map_reduce.server.clustered import ClusterServices
@@ -117,6 +118,7 @@ log = LazyLogger(__name__)
 
 
 DIRECTORY_INTERVAL_S = 1.0
+CACHE_INTERVAL_S = 1.0
 ATTEMPTS_PER_SLOT_MAX = 8
 
 
@@ -182,6 +184,7 @@ class Node:
         scratch = self._open_resources(workers)
         self._build_ring(alone)
         self._build_storage(alone)
+        self._build_cache()
         self._build_executor(scratch, alone)
         self._build_repair(alone)
         self._build_masters(alone)
@@ -251,7 +254,30 @@ class Node:
             alone=alone,
         )
         self._closers.callback(self.records.close)
-        self.cache = LazyCache(partial(open_folder_cache, self.config))
+
+    def _build_cache(self) -> None:
+        """Make the cache: a script's node uses its user's folder, and all others the ring."""
+        config = self.config
+        self._cache_service: CacheService | None = None
+        if self._alone:
+            self.cache = LazyCache(partial(open_folder_cache, config))
+            return
+        from map_reduce.cache.ring_requests import CacheRequests  # late: see _build
+        from map_reduce.cache.ring_service import CacheService
+
+        requests = CacheRequests(self.peers, lambda: [n.member for n in self._directory.nodes])
+        self._closers.callback(requests.close)
+        self._cache_service = CacheService(
+            self._store,
+            requests,
+            delete=lambda group: self.repair.ended(group),
+            shortage=lambda: self._room.shortage(),
+            limit_mb=config.cache_mb_max,
+            data_folder=config.data_folder,
+        )
+        ring = requests, self.peers, self._ring.locate, self.blocks
+        replicas, limit_mb = self.cluster.replicas, config.cache_mb_max
+        self.cache = LazyCache(lambda: open_ring_cache(*ring, replicas=replicas, limit_mb=limit_mb))
 
     def _build_executor(self, scratch: ScratchFolder, alone: bool) -> None:
         """Make the part that runs attempts on this node."""
@@ -427,6 +453,9 @@ class Node:
             gossip = HistoryGossip(self.history, self.peers, lambda: self._directory.nodes)
             task = gossip.step, lambda: gossip.pause_s
             loops.append(PeriodicThread("map-reduce-history", task, on_late_wakeup=late))
+        if self._cache_service is not None:
+            eviction = self._cache_service.step, lambda: CACHE_INTERVAL_S
+            loops.append(PeriodicThread("map-reduce-cache", eviction))
         seed_names = SeedResolver(join, ring.remember_seeds)
         if seed_names.names:
             loops.append(PeriodicThread("map-reduce-names", (seed_names.step, seed_names.pause_s)))
@@ -507,6 +536,7 @@ class Node:
             ),
             **record_handlers(self._handle_record, self.repair.deletions),
             **shuffle_handlers(self._store, self.address),
+            **({} if self._cache_service is None else self._cache_service.answers()),
             GetCluster: lambda m: self._describe_cluster(),
             ListPastJobs: self.history.list_jobs,
             GetPastJobs: self.history.get_lines,
@@ -618,6 +648,8 @@ class Node:
 
     def _block_changed(self, name: str) -> None:
         self._masters.watcher.changed(name)
+        if self._cache_service is not None:
+            self._cache_service.changed(name)
 
     def _nodes_changed(self, nodes: tuple[NodeSlots, ...]) -> None:
         self._masters.nodes_changed(nodes)

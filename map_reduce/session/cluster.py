@@ -38,7 +38,7 @@ from map_reduce.transport.resolver import is_ip_address
 from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
-    from map_reduce.cache.store import CacheStore
+    from map_reduce.cache.store import CacheStore, ManagedStore
     from map_reduce.messages import WrittenLine
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.node import Node
@@ -127,7 +127,7 @@ class Session:
         is_foreign = self._remote or (self._node is not None and self._node.config.worker_user)
         return self._node is not None and not is_foreign
 
-    @cached_property
+    @property
     def cache(self) -> CacheStore:
         """The cache that this cluster's jobs use.
 
@@ -138,10 +138,21 @@ class Session:
             raise ConfigError(
                 "the cache needs an embedded node or a ring, but this job would run on Dask, Ray, "
                 "Spark or an executor. Leave out Options(cache=...), or run the job without that "
-                "engine: in this script, or on a ring (`map-reduce cluster start`)"
+                "engine: in this script, or on a ring (`map-reduce cluster`)"
             )
-        assert self._node is not None
-        return self._node.cache
+        return self.ring_cache if self._node is None else self._node.cache
+
+    @cached_property
+    def ring_cache(self) -> ManagedStore:
+        """The cache of a cluster that is not in this process."""
+        from map_reduce.cache.ring_requests import CacheRequests  # late: few jobs have a cache
+        from map_reduce.server.cache import open_ring_cache
+
+        requests = CacheRequests(self.peers, self.recent_members)
+        self._closers.callback(requests.close)
+        return open_ring_cache(
+            requests, self.peers, self._locate_cached, self.blocks, replicas=self.cluster.replicas
+        )
 
     def _client_records(self) -> Records:
         import secrets  # late: it loads OpenSSL, which an embedded node does not need

@@ -32,6 +32,7 @@ CLIENTS_ASK = {
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
     *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
     *("ListPastJobs", "GetPastJobs", "GetOutput"),
+    *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
 }
 """Whoever lets clients send one more has to write it here, too."""
 

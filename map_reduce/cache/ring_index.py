@@ -1,0 +1,135 @@
+"""Lists the blocks of the cache that one node of a ring holds, by key and by group."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+
+from map_reduce.blocks.store import BlockStore
+from map_reduce.cache.store import LABEL_BYTES_MAX
+from map_reduce.errors import BlockMissingError
+from map_reduce.messages import (
+    CACHE_ROWS_MAX,
+    BlockRef,
+    CachedBlocks,
+    CacheGroup,
+    FindCached,
+    names,
+)
+
+DISK_BLOCK_BYTES = 4096
+
+
+@dataclass
+class _Group:
+    blocks: int = 0
+    entries: int = 0
+    size_bytes: int = 0
+    used_at_s: float = 0.0
+    label: str = ""
+
+
+class CacheIndex:
+    """Follows a node's block store. Safe to use from many threads.
+
+    Args:
+        used_at_s: when each group was last used, as far as the node knew before its start.
+    """
+
+    def __init__(self, store: BlockStore, used_at_s: Mapping[str, float]) -> None:
+        self._store = store
+        self._used_before = used_at_s
+        self._lock = threading.Lock()
+        self._changed = deque(ref.name for ref in store.refs() if names.is_cache_block(ref.name))
+        self._refs: dict[str, BlockRef] = {}
+        self._keys: dict[str, dict[str, names.CacheEntryName]] = {}
+        self._groups: dict[str, _Group] = {}
+        self._size_bytes = 0
+        self.uses = 0
+        """How often entries were found."""
+
+    def changed(self, name: str) -> None:
+        """Note that a block was added or removed. Returns at once, and does not use the store."""
+        if names.is_cache_block(name):
+            self._changed.append(name)
+
+    def find(self, message: FindCached, now_s: float) -> CachedBlocks:
+        """Return the latest block of each entry of some keys, and note that they are used."""
+        with self._current():
+            latest = (ref for key in message.keys for ref in self._latest(key))
+            refs = tuple(islice(latest, message.skip, message.skip + CACHE_ROWS_MAX + 1))
+            for ref in refs:
+                self._groups[names.job_of(ref.name)].used_at_s = now_s
+            self.uses += bool(refs)
+        return CachedBlocks(refs[:CACHE_ROWS_MAX], more=len(refs) > CACHE_ROWS_MAX)
+
+    def groups(self) -> list[CacheGroup]:
+        """Return this node's parts of all groups."""
+        with self._current():
+            return [
+                CacheGroup(id, group.label, group.entries, group.size_bytes, group.used_at_s)
+                for id, group in self._groups.items()
+            ]
+
+    def size_bytes(self) -> int:
+        """Return the disk space that the blocks need."""
+        with self._current():
+            return self._size_bytes
+
+    def _latest(self, key: str) -> Iterator[BlockRef]:
+        entries = sorted((entry, block) for block, entry in self._keys.get(key, {}).items())
+        latest = {entry.name: block for entry, block in entries}
+        return (self._refs[block] for block in latest.values())
+
+    @contextmanager
+    def _current(self) -> Iterator[None]:
+        with self._lock:
+            while self._changed:
+                name = self._changed.popleft()
+                known, stored = self._refs.get(name), self._store.ref_of(name)
+                if known is not None and known != stored:
+                    self._remove(known)
+                if stored is not None and known != stored:
+                    self._add(stored)
+            yield
+
+    def _add(self, ref: BlockRef) -> None:
+        id = names.job_of(ref.name)
+        group = self._groups.setdefault(id, _Group(used_at_s=self._used_before.get(id, 0.0)))
+        self._refs[ref.name] = ref
+        self._count(group, ref, +1)
+        if entry := names.parse_cache_entry(ref.name):
+            self._keys.setdefault(entry.key, {})[ref.name] = entry
+            group.entries += 1
+            group.used_at_s = max(group.used_at_s, entry.stored_at_us / 1e6)
+        else:
+            group.label = self._read_label(ref.name)
+
+    def _remove(self, ref: BlockRef) -> None:
+        id = names.job_of(ref.name)
+        group = self._groups[id]
+        del self._refs[ref.name]
+        self._count(group, ref, -1)
+        if entry := names.parse_cache_entry(ref.name):
+            group.entries -= 1
+            del self._keys[entry.key][ref.name]
+            if not self._keys[entry.key]:
+                del self._keys[entry.key]
+        if not group.blocks:
+            del self._groups[id]
+
+    def _count(self, group: _Group, ref: BlockRef, sign: int) -> None:
+        disk_bytes = max(1, -(-ref.size_bytes // DISK_BLOCK_BYTES)) * DISK_BLOCK_BYTES
+        group.blocks += sign
+        group.size_bytes += sign * disk_bytes
+        self._size_bytes += sign * disk_bytes
+
+    def _read_label(self, name: str) -> str:
+        try:
+            return self._store.read(name, 0, LABEL_BYTES_MAX)[0].decode(errors="replace")
+        except (BlockMissingError, OSError):  # other nodes have copies
+            return ""

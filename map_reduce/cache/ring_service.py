@@ -1,0 +1,129 @@
+"""Answers requests about the cache on a node of a ring, and keeps the node's part within bounds."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from map_reduce.blocks.store import BlockStore
+from map_reduce.cache.ring_index import CacheIndex
+from map_reduce.cache.ring_requests import CacheRequests
+from map_reduce.cache.store import SHARE_AFTER_EVICTION
+from map_reduce.messages import (
+    CACHE_ROWS_MAX,
+    CacheGroups,
+    DeleteCacheGroups,
+    Done,
+    EndedJob,
+    FindCached,
+    ListCacheGroups,
+    Message,
+    No,
+    names,
+)
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+USES_FILE = "cache-uses.json"
+
+
+class CacheService:
+    """A node's part of the cache of its ring.
+
+    Args:
+        delete: deletes the blocks with a job's or a group's id here, and lets none come back.
+        shortage: returns a text if the node's disk is nearly full.
+        data_folder: where the times of last use are kept over a restart.
+    """
+
+    def __init__(
+        self,
+        store: BlockStore,
+        requests: CacheRequests,
+        *,
+        delete: Callable[[EndedJob], None],
+        shortage: Callable[[], str],
+        limit_mb: int,
+        data_folder: Path | None,
+    ) -> None:
+        self._requests = requests
+        self._delete = delete
+        self._shortage = shortage
+        self._limit_mb = limit_mb
+        self._uses_file = None if data_folder is None else data_folder / USES_FILE
+        self._index = CacheIndex(store, self._load_uses())
+        self._saved_uses = 0
+        self.changed = self._index.changed
+
+    def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
+        """Return the handler of each request about the cache."""
+        return {
+            FindCached: lambda message: self._index.find(message, time.time()),
+            ListCacheGroups: self._list_groups,
+            DeleteCacheGroups: self._delete_groups,
+        }
+
+    def step(self) -> None:
+        """Make room if that is needed. Only one thread calls this."""
+        if self._is_over(self._limit_mb << 20):
+            self._evict()
+        if self._saved_uses != self._index.uses:
+            self._saved_uses = self._index.uses
+            self._save_uses()
+
+    def _list_groups(self, message: ListCacheGroups) -> CacheGroups:
+        rest = self._index.groups()[message.skip :]
+        return CacheGroups(tuple(rest[:CACHE_ROWS_MAX]), len(rest) > CACHE_ROWS_MAX, self._limit_mb)
+
+    def _delete_groups(self, message: DeleteCacheGroups) -> Message:
+        if not all(map(names.is_cache_group, message.ids)):
+            return No("not all of these are groups of the cache")
+        for id in message.ids:
+            self._delete(EndedJob(id, blocks=True))
+        return Done()
+
+    def _is_over(self, limit_bytes: float) -> bool:
+        size_bytes = self._index.size_bytes()
+        return size_bytes > limit_bytes or (size_bytes > 0 and bool(self._shortage()))
+
+    def _evict(self) -> None:
+        """Delete the groups that no node has used for the longest time, on all nodes."""
+        used_at_s = {group.id: group.used_at_s for group in self._index.groups()}
+        for pages in self._requests.groups().values():
+            for group in (group for page in pages for group in page.rows):
+                if group.id in used_at_s:
+                    used_at_s[group.id] = max(used_at_s[group.id], group.used_at_s)
+        deleted = []
+        # A group without a time has just been begun, and has only its label.
+        for id in sorted(used_at_s, key=lambda id: used_at_s[id] or time.time()):
+            if not self._is_over(SHARE_AFTER_EVICTION * (self._limit_mb << 20)):
+                break
+            self._delete(EndedJob(id, blocks=True))
+            deleted.append(id)
+        self._requests.delete(deleted)
+        log.info("deleted %d groups of cache entries to make room", len(deleted))
+
+    def _load_uses(self) -> dict[str, float]:
+        if self._uses_file is None:
+            return {}
+        try:
+            return json_decoder(dict[str, float]).decode(self._uses_file.read_bytes())
+        except (OSError, *NOT_DECODABLE):  # then groups count as used when they were stored
+            return {}
+
+    def _save_uses(self) -> None:
+        if self._uses_file is None:
+            return
+        uses = {group.id: group.used_at_s for group in self._index.groups()}
+        new = self._uses_file.with_suffix(".new")
+        try:
+            new.write_bytes(msgspec.json.encode(uses))
+            new.replace(self._uses_file)
+        except OSError as error:
+            log.info("cannot note when the cache was used: %s", error)

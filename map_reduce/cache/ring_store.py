@@ -1,0 +1,189 @@
+"""Keeps the cache of a ring in its blocks (``docs/design/cache.md``).
+
+Entries are stored in *groups*, whose ids take the place of a job's id in the names of blocks. So
+they outlast their job, and a group is deleted like a job. Its id can never be used again then, so
+each writer makes its own groups, and begins another if one is refused.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from map_reduce.blocks.disk_store import digest_of_file
+from map_reduce.blocks.service import RingBlocks
+from map_reduce.cache.ring_requests import CacheRequests
+from map_reduce.cache.store import (
+    CacheListing,
+    EntryOwner,
+    JobUsage,
+    is_entry_name,
+    is_key,
+    short_label,
+    sum_by_label,
+)
+from map_reduce.errors import ClusterError, MapReduceError, Unreachable
+from map_reduce.messages import BlockRef, CacheEntry, names
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+GROUP_BYTES_MAX = 64 << 20
+"""A group is deleted as a whole, so a large job has many."""
+
+OPEN_GROUPS_MAX = 256
+
+PAUSE_S = 2.0
+"""After an entry could not be stored, others are dropped for this long."""
+
+
+@dataclass
+class _OpenGroup:
+    id: str
+    size_bytes: int = 0
+
+
+class RingStore:
+    """A ``CacheStore`` in the blocks of a ring, for its nodes and its clients.
+
+    Args:
+        reader: reads blocks, from the node's own copy if it has one.
+        writer: stores blocks. It must not retry, because tasks wait for it.
+        place: the ring, for people.
+    """
+
+    def __init__(
+        self,
+        requests: CacheRequests,
+        *,
+        reader: RingBlocks,
+        writer: RingBlocks,
+        replicas: int,
+        place: str,
+        group_bytes_max: int = GROUP_BYTES_MAX,
+    ) -> None:
+        self._requests = requests
+        self._reader, self._writer = reader, writer
+        self._replicas = replicas
+        self._place = place
+        self._group_bytes_max = group_bytes_max
+        self._lock = threading.Lock()
+        self._groups: dict[str, _OpenGroup] = {}  # by job
+        self._paused_until_s = -math.inf
+        self._warned_job_id = ""
+
+    def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
+        refs: dict[str, BlockRef] = {}
+        try:
+            for ref in self._requests.find([*filter(is_key, dict.fromkeys(keys))]):
+                refs[ref.name] = ref
+        except ClusterError as error:
+            log.warning("cannot search the cache, so work may be done again: %s", error)
+        latest: dict[tuple[str, str], BlockRef] = {}
+        parsed = ((names.parse_cache_entry(name), name) for name in refs)
+        for entry, name in sorted((entry, name) for entry, name in parsed if entry is not None):
+            latest[entry.key, entry.name] = refs[name]
+        found: dict[str, list[CacheEntry]] = {}
+        for (key, name), ref in latest.items():
+            found.setdefault(key, []).append(CacheEntry(key, name, ref.size_bytes, ref))
+        return found
+
+    def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
+        if entry.ref is None:
+            return None
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            return self._reader.fetch(entry.ref, path)
+        except (MapReduceError, OSError) as error:
+            log.info("the cache entry %s cannot be read: %s", entry.ref.name, error)
+        with suppress(OSError):
+            path.unlink()
+        return None
+
+    def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
+        try:
+            if not (is_key(key) and is_entry_name(name)):
+                raise ValueError(f"{key!r} and {name!r} are not the key and name of an entry")
+            if time.monotonic() < self._paused_until_s:
+                return False
+            try:
+                self._store(key, name, path, owner)
+            except ClusterError:  # its group can have been deleted
+                with self._lock:
+                    self._groups.pop(owner.job_id, None)
+                self._store(key, name, path, owner)
+        except (MapReduceError, OSError) as error:
+            self._paused_until_s = time.monotonic() + PAUSE_S
+            warned, self._warned_job_id = self._warned_job_id, owner.job_id
+            if warned != owner.job_id:
+                log.warning(
+                    "cannot store work of job %s in the cache: %s. The job goes on, but its work "
+                    "may be done again",
+                    owner.job_id,
+                    error,
+                )
+            return False
+        finally:
+            with suppress(OSError):
+                path.unlink()
+        return True
+
+    def _store(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:
+        size_bytes = path.stat().st_size
+        block = names.cache_entry(self._group(owner, size_bytes), key, name, time.time_ns() // 1000)
+        self._writer.put_copy(BlockRef(block, size_bytes, digest_of_file(path)), path)
+
+    def _group(self, owner: EntryOwner, size_bytes: int) -> str:
+        """Return the id of a group of this job that has room for an entry."""
+        with self._lock:
+            group = self._groups.get(owner.job_id)
+            if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:
+                group.size_bytes += size_bytes
+                return group.id
+        group = _OpenGroup(names.cache_group(os.urandom(32)), size_bytes)
+        self._writer.put(names.cache_label(group.id), short_label(owner.label).encode())
+        with self._lock:
+            self._groups[owner.job_id] = group
+            if len(self._groups) > OPEN_GROUPS_MAX:
+                del self._groups[next(iter(self._groups))]
+        return group.id
+
+    def listing(self) -> CacheListing:
+        """Return what the cache holds, without its copies. While copies are being restored, the
+        numbers are too low. Raises ClusterError."""
+        groups, limits_mb = self._survey()
+        copies = min(self._replicas, len(limits_mb))
+        jobs = [
+            job._replace(entries=-(-job.entries // copies), size_bytes=job.size_bytes // copies)
+            for job in sum_by_label(part for _, part in groups)
+            if job.entries
+        ]
+        return CacheListing(jobs, (min(limits_mb) << 20) * len(limits_mb) // copies, self._place)
+
+    def clear(self, label: str | None = None) -> None:
+        """Delete the entries of the jobs with this label, or all. Raises ClusterError."""
+        groups, _ = self._survey()
+        ids = {id for id, part in groups if label is None or part.label == short_label(label)}
+        if silent := self._requests.delete(sorted(ids)):
+            raise Unreachable(
+                f"the cache was not cleared on {', '.join(map(str, silent))}, which did not "
+                "answer; run the command again when `map-reduce ring` finds no problem"
+            )
+
+    def _survey(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
+        """Return each node's part of each group, and each node's limit."""
+        answers = self._requests.groups().values()
+        if not answers:
+            raise Unreachable("no node answers; `map-reduce ring` shows what is wrong")
+        parts = [group for pages in answers for page in pages for group in page.rows]
+        labels = {part.id: part.label for part in parts if part.label}
+        return [
+            (part.id, JobUsage(labels.get(part.id, ""), part.entries, part.size_bytes, part.used_at_s))
+            for part in parts
+        ], [pages[0].limit_mb for pages in answers]

@@ -1,0 +1,73 @@
+"""The commands that list and clear the cache."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from map_reduce.cache.store import CacheListing, ManagedStore, short_label
+from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.formatting import format_size, format_timestamp, printable
+from map_reduce.errors import ConfigError, did_you_mean
+from map_reduce.server.cache import open_folder_cache
+from map_reduce.server.configs import NodeConfig
+
+
+def list_cache(options: argparse.Namespace) -> int:
+    """Print what the cache holds."""
+    with _open_cache(options) as cache:
+        listing = cache.listing()
+    if options.json:
+        jobs = [job._asdict() for job in listing.jobs]
+        print(json.dumps({**listing._asdict(), "jobs": jobs}, indent=1))
+    else:
+        print(_format_listing(listing))
+    return 0
+
+
+def clear_cache(options: argparse.Namespace) -> int:
+    """Delete all entries, or those of the jobs with one name."""
+    with _open_cache(options) as cache:
+        listing = cache.listing()
+        jobs = listing.jobs
+        if options.name is not None:
+            jobs = [job for job in jobs if job.label == short_label(options.name)]
+            if not jobs:
+                hint = did_you_mean(options.name, [job.label for job in listing.jobs])
+                raise ConfigError(
+                    f"the cache in {listing.place} has no job with the name {options.name!r}"
+                    + (hint or "; `map-reduce cache` lists the names")
+                )
+        cache.clear(options.name)
+    size = format_size(sum(job.size_bytes for job in jobs))
+    print(f"deleted {size} from the cache in {listing.place}")
+    return 0
+
+
+@contextmanager
+def _open_cache(options: argparse.Namespace) -> Iterator[ManagedStore]:
+    """Open the cache that a job would use."""
+    if options.scripts and options.address is not None:
+        raise ConfigError("--scripts and --address both say which cache; use only one of them")
+    if options.scripts or no_cluster_is_named(options.address):
+        yield open_folder_cache(NodeConfig.from_environment())
+    else:
+        with open_cluster(options.address, options.certs_folder) as session:
+            yield session.ring_cache
+
+
+def _format_listing(listing: CacheListing) -> str:
+    total = format_size(sum(job.size_bytes for job in listing.jobs))
+    summary = f"{total} of at most {format_size(listing.limit_bytes)}, in {listing.place}"
+    if not listing.jobs:
+        return f"the cache is empty: {summary}"
+    rows = [("job", "entries", "size", "last used")]
+    rows += (
+        (printable(label) or "?", f"{entries:,}", format_size(size), format_timestamp(used_at_s))
+        for label, entries, size, used_at_s in listing.jobs
+    )
+    width = max(len(row[0]) for row in rows)
+    lines = [f"{job:<{width}}  {entries:>9}  {size:>8}  {used}" for job, entries, size, used in rows]
+    return "\n".join([*lines, summary])
