@@ -298,6 +298,7 @@ class Node:
                 fetched,
                 wanted,
                 self._clock.now_s,
+                cache=self.cache,
                 shuffles=self._remote_workers is None,
             ),
             pool=self._pool,
@@ -321,6 +322,7 @@ class Node:
             observers=ExecutorObservers(
                 printed=self.outputs, totals=self._done, on_verdict=self.changes.note
             ),
+            cache=self.cache,
         )
         self._closers.callback(self._attempts.close)
         self._closers.callback(self.blocks.close)

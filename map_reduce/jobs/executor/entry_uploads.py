@@ -6,14 +6,10 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from map_reduce.cache.store import EntryOwner
+from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.jobs.steps import Driver, ThreadGroup, as_steps
 from map_reduce.messages import CacheWork
-
-if TYPE_CHECKING:
-    from map_reduce.cache.store import CacheStore
 
 
 class EntryUploads:

@@ -108,7 +108,7 @@ class Executor:
     Args:
         driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
         fetching: creates the object that fetches inputs.
-        cache: returns the cache, for jobs that have one.
+        cache: for jobs that use one.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class Executor:
         masters: MasterContact,
         settings: ExecutorSettings,
         observers: ExecutorObservers | None = None,
-        cache: Callable[[], CacheStore] | None = None,
+        cache: CacheStore | None = None,
     ) -> None:
         self._cache = cache
         observers = observers or ExecutorObservers()
@@ -276,7 +276,7 @@ class Executor:
             assignment = Assignment(order, local, ended, gave_back, wrote)
             if self._cache is not None and (cache := _cache_work(order)) is not None:
                 job_id = order.attempt.job_id
-                uploads = entry_uploads.EntryUploads(self._cache(), self._driver, job_id, cache)
+                uploads = entry_uploads.EntryUploads(self._cache, self._driver, job_id, cache)
                 assignment.made_entry = uploads.add
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
             self._pool.submit(assignment)

@@ -80,7 +80,7 @@ class NodeInputFetcher:
         scratch: a folder for fetched files; its owner deletes it.
         wanted: whether an attempt is still wanted.
         now_s: monotonic seconds.
-        cache: returns the cache, for jobs that have one.
+        cache: for jobs that use one.
         shuffles: whether to fetch map outputs too; otherwise the workers have them.
     """
 
@@ -94,7 +94,7 @@ class NodeInputFetcher:
         wanted: IsWanted,
         now_s: Callable[[], float],
         *,
-        cache: Callable[[], CacheStore] | None = None,
+        cache: CacheStore | None = None,
         shuffles: bool = True,
     ) -> None:
         self._cache = cache
@@ -187,7 +187,7 @@ class NodeInputFetcher:
                 yield None
             else:
                 path = self._make_folder(order) / f"entry-{number}"
-                yield self._cache().fetch(cached.entry, path)
+                yield self._cache.fetch(cached.entry, path)
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""

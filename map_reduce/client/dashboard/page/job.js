@@ -243,6 +243,7 @@ function drawCost({ report, explanation, progress, memory, over }) {
       told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "all fitted in memory"),
       told && figure("processor time", time(report.cpu_s), shares !== "" && shares),
       told && figure("attempts repeated", count(report.repeated), `of ${count(report.attempts)}`)),
+    report.cache && h("p", {}, "Cache: ", user(report.cache)),
     explanation.advice.length > 0 && h("ul", { class: "advice" }, explanation.advice.map((line) => h("li", {}, line))),
   ];
 }
