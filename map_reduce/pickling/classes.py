@@ -21,6 +21,7 @@ import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from map_reduce.pickling import aliases
 from map_reduce.pickling.ctypes_objects import order_structure_attributes, reduce_ctypes_type
 from map_reduce.pickling.introspection import get_static_attribute
 from map_reduce.pickling.ownership import is_user_class
@@ -148,14 +149,20 @@ def make_class(
     """Return a class without its state; the same one for the same identifier."""
     namespace = ClassOrigin(*origin).installed.__prepare__(name, bases)
     namespace.update({sys.intern(key): value for key, value in body.items()})
-    cls = _create_class(ClassOrigin(*origin), name, bases, namespace)
-    return machinery._lookup_class_or_track(identifier, cls)  # type: ignore[no-any-return]
+    cls: type = aliases.track_class(
+        identifier, lambda: _create_class(ClassOrigin(*origin), name, bases, namespace)
+    )
+    return cls
 
 
 def make_by_package(metaclass: Any, name: str, *arguments: Any) -> type:
     """Return a class without its state, of a metaclass from an installed package."""
+    bases, body, identifier, extra = arguments
     try:
-        cls: type = machinery._make_skeleton_class(metaclass, name, *arguments)
+        cls: type = aliases.track_class(
+            identifier,
+            lambda: machinery._make_skeleton_class(metaclass, name, bases, body, None, extra),
+        )
     except Exception as error:
         raise TypeError(
             f"{metaclass.__module__.partition('.')[0]} cannot make the class {name} of the script "
@@ -277,4 +284,4 @@ def make_enum(
     for temporary in ("__init__", "__new_member__"):
         if temporary in vars(created):
             type.__delattr__(created, temporary)
-    return machinery._lookup_class_or_track(identifier, created)  # type: ignore[no-any-return]
+    return aliases.track_class(identifier, lambda: created)  # type: ignore[no-any-return]

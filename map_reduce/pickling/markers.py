@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
-from map_reduce.pickling import objects, ownership
+from map_reduce.pickling import aliases, objects, ownership
 
 ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
 """Types whose values are immutable and contain no other objects."""
@@ -94,19 +94,20 @@ class MarkerRegistrar:
 
 def register_members(module: types.ModuleType) -> None:
     """Register the markers among the attributes of a module and of its classes."""
-    for _, value in _iter_members(module):
+    for _, value in iter_members(module):
         if type(value) is not object and is_marker(value):
             register(value)
 
 
 def register_by_name(module: types.ModuleType) -> None:
     """Register the markers of a module that only workers import. Their names are their tokens."""
-    for name, value in _iter_members(module):
+    for name, value in iter_members(module):
         if is_marker(value):
             register(value, f"{module.__name__}:{name}")
 
 
-def _iter_members(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
+def iter_members(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
+    """Yield the attributes of a module and of its classes, with their names."""
     for name, value in [*vars(module).items()]:
         yield name, value
         if issubclass(type(value), type) and value.__module__ == module.__name__:
@@ -126,6 +127,7 @@ def reduce_marker(value: Any) -> Any:
 
 def load_object(token: str) -> Any:
     """Return this process's ``object()`` for the token."""
+    token = aliases.resolve(token)
     marker = _find_or_import(token)
     if marker is None:
         register(object(), token)
@@ -134,6 +136,7 @@ def load_object(token: str) -> Any:
 
 def load_instance(token: str, arguments: tuple[Any, ...], state: Any) -> Any:
     """Return this process's instance for the token, or a copy if its attributes differ."""
+    token = aliases.resolve(token)
     marker = _find_or_import(token)
     if type(marker) is arguments[1] and _is_same(_get_state(marker), _flatten(state)):
         return marker

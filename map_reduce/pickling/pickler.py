@@ -492,6 +492,13 @@ def _pickle_definition(value: Any) -> bytes | None:
         return None
 
 
+def get_class_token(value: type) -> str:
+    """Return the identifier with which the definition of a user's class is pickled."""
+    if locate(value) is not None:
+        _assign_stable_identifier(value)
+    return machinery._get_or_create_tracker_id(value)  # type: ignore[no-any-return]
+
+
 def _assign_stable_identifier(value: Any) -> None:
     """Identify a class by its name, so that the definitions from several workers make one class."""
     if isinstance(value, type) and value not in machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS:

@@ -48,6 +48,14 @@ class ProcessState:
         """Whether this process has the script's environment variables."""
         self.variables: Mapping[str, str | None] = {}
         """Otherwise those that came with the job."""
+        self.aliases: dict[str, str] = {}
+        """This run's tokens, by those of earlier runs (``aliases.py``)."""
+        self.provisional_classes: set[type] = set()
+        """Classes that have the definition of an earlier run."""
+        self.provisional_globals: set[str] = set()
+        """Globals of the script that came with such definitions."""
+        self.loading_earlier: set[type] = set()
+        """Classes of which such a definition is being unpickled."""
 
     def become_worker(self) -> None:
         """Note that this process only runs user code from now on."""
@@ -63,6 +71,9 @@ class ProcessState:
         self.filled = weakref.WeakSet()
         self.kept_alive = []
         self.problems = []
+        self.aliases = {}
+        self.provisional_globals = set()
+        self.loading_earlier = set()
 
     def same_module(self, name: str, file: str | None) -> types.ModuleType | None:
         """Return the module of this name if it comes from this file; import it if it is found

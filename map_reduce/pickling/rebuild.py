@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import classes, ownership
+from map_reduce.pickling import aliases, classes, ownership
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.lazy import LazyModule
@@ -176,7 +176,7 @@ def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, An
     """Run a class statement of the script in ``__main__``, once."""
     main = vars(PROCESS.main)
     if identifier not in PROCESS.executed_classes:
-        _add_missing(main, uses)
+        aliases.add_globals(main, uses)
         exec(marshal.loads(code), main)
         PROCESS.executed_classes[identifier] = main[name]
         machinery._lookup_class_or_track(identifier, main[name])
@@ -189,7 +189,7 @@ def find_declared_class(identifier: str, name: str) -> Any:
     Raises:
         LookupError: it has not.
     """
-    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(identifier)
+    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(aliases.resolve(identifier))
     if cls is None:
         raise LookupError(
             f"the class {name} is defined in another script. Define it in a module beside the "
@@ -200,7 +200,7 @@ def find_declared_class(identifier: str, name: str) -> Any:
 
 def fill_main(_: Any, uses: Mapping[str, Any]) -> None:
     """Add globals of the script that the class uses later."""
-    _add_missing(vars(PROCESS.main), uses)
+    aliases.add_globals(vars(PROCESS.main), uses)
 
 
 def load_singleton(name: str, kind: type) -> Any:
@@ -308,14 +308,14 @@ def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None
         return
     state = FunctionState(*fields)
     namespace = function.__globals__
-    _add_missing(namespace, state.uses)
+    aliases.add_globals(namespace, state.uses)
     for name, value in state.slots.items():
         setattr(function, name, value)
     vars(function).update(state.attributes)
     if PROCESS.is_worker:
         PROCESS.filled.add(function)
     if state.is_findable:
-        namespace.setdefault(function.__name__, function)
+        aliases.add_globals(namespace, {function.__name__: function})
 
 
 def begin_class(cls: type, definition: Any) -> None:
@@ -327,22 +327,18 @@ def begin_class(cls: type, definition: Any) -> None:
 
 def fill_class(cls: type, fields: tuple[Any, ...]) -> type:
     """Set a class's state, once. Changes that a worker process has made to the class stay."""
+    PROCESS.loading_earlier.discard(cls)
     if cls in PROCESS.filled:
         return cls
     state = ClassState(*fields[-3:])  # what begin_class has returned can be before it
     if PROCESS.is_worker:
         PROCESS.filled.add(cls)
         if cls.__module__ == PROCESS.main.__name__:
-            _add_missing(vars(PROCESS.main), state.uses)
+            aliases.add_globals(vars(PROCESS.main), state.uses)
             if state.is_findable:
                 vars(PROCESS.main).setdefault(cls.__name__, cls)
     classes.set_state(cls, state.definition)
     return cls
-
-
-def _add_missing(namespace: Namespace, uses: Mapping[str, Any]) -> None:
-    for name, value in uses.items():
-        namespace.setdefault(name, value)
 
 
 def find_or_define(
@@ -354,7 +350,7 @@ def find_or_define(
     Raises:
         ImportError, AttributeError: there is neither the module nor a definition.
     """
-    module = PROCESS.same_module(module_name, file)
+    module = PROCESS.same_module(module_name, file and aliases.resolve(file))
     if module is not None or definition is None:
         value: Any = module or importlib.import_module(module_name)
         try:
@@ -416,7 +412,7 @@ def make_struct(
         namespace=namespace,
         **settings,
     )
-    return machinery._lookup_class_or_track(identifier, cls)  # type: ignore[no-any-return]
+    return aliases.track_class(identifier, lambda: cls)  # type: ignore[no-any-return]
 
 
 def make_new_type(name: str, module: str, supertype: Any) -> Any:

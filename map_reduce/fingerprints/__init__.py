@@ -1,0 +1,27 @@
+"""Makes digests of functions and of input items, by which the cache recognises earlier work.
+
+A digest is equal in all processes, and changes with all that can change an output as far as the
+client can see it. What has no such digest gets a random one: mapping again is better than a stale
+result.
+
+================ ===================================================================
+``plain.py``     built-in data, at the speed of pickle
+``values.py``    any object, by what pickle would send of it
+``bytecode.py``  code objects, without their places in a file
+``walk.py``      the user's functions and classes, and all that they refer to
+``tokens.py``    the names by which runs recognise each other's classes and markers
+``sources.py``   the syntax trees of the user's modules
+``packages.py``  the versions of installed packages
+``process.py``   settings, environment variables, and changes of installed packages
+``declared.py``  the files that ``Cache`` names
+================ ===================================================================
+"""
+
+from map_reduce.fingerprints.fingerprint import (
+    Fingerprint,
+    describe_change,
+    fingerprint_code,
+    fingerprint_items,
+)
+
+__all__ = ["Fingerprint", "describe_change", "fingerprint_code", "fingerprint_items"]

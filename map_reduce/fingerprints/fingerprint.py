@@ -1,0 +1,98 @@
+"""Puts fingerprints together from their parts, and tells people how two of them differ."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from map_reduce._version import PYTHON, VERSION
+from map_reduce.fingerprints import declared, process
+from map_reduce.fingerprints.packages import digest_packages
+from map_reduce.fingerprints.plain import digest_literal
+from map_reduce.fingerprints.sources import MODULE_PART, digest_modules
+from map_reduce.fingerprints.walk import ROLE_PART, SHARING_PART, UNKNOWN_PART, NameWalk, Walk
+from map_reduce.job import Cache
+from map_reduce.messages.cache import ObjectTokens
+from map_reduce.readers.frames import DataFrameRows
+
+NAMED_PARTS_MAX = 3
+
+_GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
+"""How the names of parts begin that often change only because a more specific part has."""
+
+
+class Fingerprint(NamedTuple):
+    """A digest, the digests of its parts by names for people, and the tokens by which this run's
+    pickles refer to the classes and markers in it."""
+
+    digest: bytes
+    parts: Mapping[str, bytes]
+    tokens: ObjectTokens
+
+
+def fingerprint_code(functions: Mapping[str, Any], cache: Cache) -> Fingerprint:
+    """Return the fingerprint of all that decides the output of these functions, given by role.
+
+    Raises:
+        ConfigError: a file that ``cache`` names is missing or cannot be read.
+    """
+    parts = declared.digest_files(cache.files)
+    parts["the version of Python"] = digest_literal(PYTHON)
+    walk = Walk()
+    walk.add_roles(functions)
+    process.add_patches(walk)
+    code = _complete(walk) | process.digest_settings()  # also with a version, for the tokens
+    if cache.version is None:
+        parts |= code
+        parts["the version of map-reduce"] = digest_literal(VERSION)
+    else:
+        names = NameWalk()
+        names.add_roles(functions)
+        parts |= names.finish()
+        parts["the version"] = digest_literal(cache.version)
+    if cache.values is not None:
+        values = Walk()
+        values.add_part("the declared values", cache.values)
+        value_parts = _complete(values)
+        parts["the declared values"] = _combine(value_parts)
+        parts |= {name: part for name, part in value_parts.items() if UNKNOWN_PART in name}
+    return Fingerprint(_combine(parts), parts, walk.list_tokens())
+
+
+def fingerprint_items(items: Sequence[Any]) -> Fingerprint:
+    """Return the fingerprint of a chunk of input, with the code of the user's classes in it."""
+    walk = Walk(is_input=True)
+    walk.add_part("the items", items if isinstance(items, DataFrameRows) else list(items))
+    parts = _complete(walk)
+    return Fingerprint(_combine(parts), parts, walk.list_tokens())
+
+
+def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> str:
+    """Return which parts differ, as in "`rules.name` has changed"; "" if none does."""
+    edited = [name for name in now if name in before and before[name] != now[name]]
+    if unknown := [name for name in now if UNKNOWN_PART in name and before.get(name) != now[name]]:
+        return _enumerate(unknown)
+    # Parts mostly come and go because the code that uses them was edited.
+    others = [name for name in {**now, **before} if (name in now) != (name in before)]
+    specific = [name for name in edited if not name.startswith(_GENERAL_PARTS)]
+    if "the version" in others:
+        specific = ["the version"]
+    names = specific or edited or others
+    return f"{_enumerate(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
+
+
+def _enumerate(names: Sequence[str]) -> str:
+    shown = [*names[:NAMED_PARTS_MAX]]
+    if len(names) > NAMED_PARTS_MAX:
+        shown.append(f"{len(names) - NAMED_PARTS_MAX} more")
+    return shown[0] if len(shown) == 1 else f"{', '.join(shown[:-1])} and {shown[-1]}"
+
+
+def _complete(walk: Walk) -> dict[str, bytes]:
+    """Return the parts of a walk, with those of the modules, packages and variables it has met."""
+    modules = digest_modules(walk)
+    return walk.finish() | modules | digest_packages(walk.packages) | process.digest_variables(walk)
+
+
+def _combine(parts: Mapping[str, bytes]) -> bytes:
+    return digest_literal(sorted(parts.items()))

@@ -1,0 +1,117 @@
+"""Digests the versions of installed packages, and of the packages that these require."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from map_reduce.fingerprints.declared import digest_file, iter_files
+from map_reduce.fingerprints.plain import digest_literal
+from map_reduce.pickling.ownership import (
+    EXTENSION_SUFFIXES,
+    MAIN_NAMES,
+    THIS_LIBRARY,
+    is_user_module,
+    package_folders,
+)
+
+_NOT_PACKAGES = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, ""}
+
+
+class _Distribution(NamedTuple):
+    """What an installer has recorded of a package."""
+
+    version: str
+    requires: tuple[str, ...]
+    is_released: bool
+    """Otherwise it comes from a folder or a repository, and its code changes without its version."""
+
+
+def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:
+    """Return a part for each installed package to which these modules belong."""
+    parts = {}
+    for top in sorted({name.partition(".")[0] for name in modules} - _NOT_PACKAGES):
+        if not is_user_module(sys.modules.get(top)) and (paths := _find_paths(top)):
+            parts[f"the package {top}"] = digest_literal([*map(_describe, paths)])
+    return parts
+
+
+def _find_paths(top: str) -> list[str]:
+    """Return the folders of a package or the file of a module, without importing it."""
+    if (module := sys.modules.get(top)) is not None:
+        folders, file = package_folders(module), getattr(module, "__file__", None)
+    elif (spec := importlib.util.find_spec(top)) is not None:
+        folders, file = [*(spec.submodule_search_locations or ())], spec.origin
+    else:
+        return []
+    return [path for path in folders or [file] if path and os.path.exists(path)]
+
+
+def _describe(path: str) -> object:
+    folder, name = os.path.split(path)
+    stamp = os.stat(folder or ".").st_mtime_ns  # installing a package changes it
+    records = _list_records(folder, stamp)
+    owners = _find_owners(folder, name, stamp)
+    versions: dict[str, str] = {}
+    needed = [*owners]
+    while needed:
+        if (project := needed.pop()) in records and project not in versions:
+            distribution = _read_distribution(records[project], stamp)
+            versions[project] = distribution.version
+            needed += distribution.requires
+    if owners and all(_read_distribution(records[owner], stamp).is_released for owner in owners):
+        return sorted(versions.items())
+    files = (file for file in iter_files(path) if file.endswith((".py", *EXTENSION_SUFFIXES)))
+    return sorted(versions.items()), [(os.path.relpath(f, folder), digest_file(f)) for f in files]
+
+
+@functools.lru_cache(maxsize=64)
+def _list_records(folder: str, stamp: int) -> dict[str, str]:
+    """Return the ``.dist-info`` folders in a folder, by the names of their projects."""
+    names = sorted(name for name in os.listdir(folder or ".") if name.endswith(".dist-info"))
+    return {_normalise(name.partition("-")[0]): os.path.join(folder, name) for name in names}
+
+
+@functools.lru_cache(maxsize=1024)
+def _find_owners(folder: str, name: str, stamp: int) -> tuple[str, ...]:
+    """Return the projects that have installed this file, or files in this folder."""
+    records = _list_records(folder, stamp)
+    if (project := _normalise(name.removesuffix(".py"))) in records:
+        return (project,)
+    starts = f"{name}/", f"{name},"
+    return tuple(
+        project
+        for project, record in records.items()
+        if any(line.startswith(starts) for line in _iter_lines(record, "RECORD"))
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def _read_distribution(record: str, stamp: int) -> _Distribution:
+    """Read the headers that are needed. Importing ``importlib.metadata`` takes much longer."""
+    version, requires = "", []
+    for line in _iter_lines(record, "METADATA"):
+        if line == "\n":
+            break
+        header, _, value = line.partition(": ")
+        if header == "Version":
+            version = value.strip()
+        elif header == "Requires-Dist" and "extra ==" not in value:
+            requires.append(_normalise(re.split(r"[^\w.-]", value)[0]))
+    is_direct = os.path.exists(os.path.join(record, "direct_url.json"))
+    return _Distribution(version, tuple(requires), bool(version) and not is_direct)
+
+
+def _iter_lines(record: str, name: str) -> Iterator[str]:
+    if os.path.isfile(path := os.path.join(record, name)):
+        with open(path, encoding="utf-8", errors="replace") as lines:
+            yield from lines
+
+
+def _normalise(project: str) -> str:
+    return re.sub(r"[-_.]+", "_", project).lower()

@@ -1,0 +1,79 @@
+"""Digests what workers take over from the script's process, as far as it can change an output."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from typing import Any
+
+from map_reduce.fingerprints.plain import digest_literal
+from map_reduce.fingerprints.values import ValueDigester
+from map_reduce.fingerprints.walk import Walk
+from map_reduce.pickling.process_settings import capture_settings
+from map_reduce.shipping import monkeypatches
+from map_reduce.shipping.bytecode import MISSING
+
+_SETTINGS = {
+    "digits": "the limit of digits",
+    "decimal": "the decimal context",
+    "csv": "the field size limit of csv",
+    "dialects": "a dialect of csv",
+    "locale": "the locale",
+    "numpy": "an option of numpy",
+    "pandas": "an option of pandas",
+    "matplotlib": "an option of matplotlib",
+    "django": "a setting of Django",
+}
+
+_VARIABLE_READERS = frozenset(("environ", "environb", "getenv", "getenvb", "expandvars"))
+
+_ARGUMENT_READERS = frozenset(("argv", "parse_args", "parse_known_args"))
+
+
+def add_patches(walk: Walk) -> None:
+    """Add what the script has changed in installed packages."""
+    patches = dict(monkeypatches.changed_by_script())
+    for kind in monkeypatches.frame_classes():
+        package = kind.__module__.partition(".")[0]
+        for name in walk.words & vars(kind).keys():
+            value = vars(kind)[name]
+            maker = getattr(value, "_ns", None) or getattr(value, "_accessor", None) or value
+            if str(getattr(maker, "__module__", package)).partition(".")[0] != package:
+                patches[kind.__module__, kind.__name__, name] = value
+    for path in sorted(patches):
+        walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
+
+
+def digest_settings() -> dict[str, bytes]:
+    """Return a part for the time zone, and for each setting that has not its usual value."""
+    settings = capture_settings(_digest_option)
+    parts = {
+        name: ValueDigester().digest(settings[key])
+        for key, name in _SETTINGS.items()
+        if key in settings
+    }
+    if errors := [item for item in settings.get("warnings", ()) if item[0] == "error"]:
+        parts["a filter of warnings"] = digest_literal(errors)
+    parts["the time zone"] = digest_literal((os.environ.get("TZ"), time.tzname, time.timezone))
+    return parts
+
+
+def digest_variables(walk: Walk) -> dict[str, bytes]:
+    """Return a part for each environment variable that the code names, if it reads any; and for the
+    command line, if it reads that."""
+    parts = {}
+    if not _VARIABLE_READERS.isdisjoint(walk.words):
+        texts = " ".join(word for word in walk.words if "$" in word)
+        for name, value in sorted(os.environ.items()):
+            if name in walk.words or f"${name}" in texts or f"${{{name}}}" in texts:
+                parts[f"the environment variable {name}"] = digest_literal((name, value))
+    if not _ARGUMENT_READERS.isdisjoint(walk.words):
+        parts["the command line"] = digest_literal(sys.argv[1:])
+    return parts
+
+
+def _digest_option(value: Any) -> bytes:
+    walk = Walk()
+    walk.add_part("an option", value)
+    return digest_literal(sorted(walk.finish().items()))

@@ -1,0 +1,62 @@
+"""Lists the tokens of classes, markers and modules under names that are equal in every run.
+
+``pickling/aliases.py`` uses these lists to load the pickles of an earlier run.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any
+
+from map_reduce.messages.cache import ObjectTokens
+from map_reduce.pickling import markers
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
+from map_reduce.pickling.pickler import get_class_token
+
+
+class TokenList:
+    """Collects tokens, and assigns those that pickling has not assigned yet."""
+
+    def __init__(self) -> None:
+        self._tokens: dict[str, str] = {}
+        self._registrar = markers.MarkerRegistrar()
+
+    def find_name(self, value: Any) -> str | None:
+        """Return where one of the user's modules, or a class in it, has this marker or class."""
+        kind: Any = type(value)
+        if kind is object or issubclass(kind, type) or markers.is_marker_class(kind):
+            return self._names.get(id(value))
+        return None
+
+    def add_class(self, kind: type, place: str) -> None:
+        """Add a class. ``place`` names it if no global variable does."""
+        self._tokens[f"class {self.find_name(kind) or place}"] = get_class_token(kind)
+
+    def add_marker(self, value: Any, place: str) -> None:
+        """Add an object if it is a marker."""
+        name = self.find_name(value)
+        if type(value) is object or (name is not None and markers.is_marker(value)):
+            markers.register(value)
+        else:
+            self._registrar.consider(value)
+        if (token := markers.get_token(value)) is not None:
+            self._tokens[f"marker {name or place}"] = token
+
+    def add_module(self, name: str, file: str) -> None:
+        """Add a module. Pickles recognise it by its file, which can be moved."""
+        self._tokens[f"module {name}"] = file
+
+    def as_tuple(self) -> ObjectTokens:
+        return tuple(sorted(self._tokens.items()))
+
+    @functools.cached_property
+    def _names(self) -> dict[int, str]:
+        """The names of objects by ``id``. Of several, the first in the module that was imported
+        first counts: names that are added later, such as a loop's variable, do not change it."""
+        own = [(name, module) for name, module in [*sys.modules.items()] if is_user_module(module)]
+        names: dict[int, str] = {}
+        for module_name, module in sorted(own, key=lambda pair: pair[0] in MAIN_NAMES):
+            for name, value in markers.iter_members(module):
+                names.setdefault(id(value), f"{module_name}:{name}")
+        return names

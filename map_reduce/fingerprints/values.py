@@ -1,0 +1,237 @@
+"""Digests any object by what pickle would send of it, in a form that is equal in all processes."""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import functools
+import io
+import itertools
+import os
+import pickle
+import struct
+import sys
+import threading
+import types
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from map_reduce.fingerprints.bytecode import read_code
+from map_reduce.fingerprints.plain import digest_bytes, digest_plain
+from map_reduce.pickling import markers, objects
+from map_reduce.pickling.broadcast import Broadcast, load_broadcast
+from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.ownership import is_user_class
+from map_reduce.pickling.pickler import Pickler
+from map_reduce.pickling.special_types import reduce_marker
+from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
+
+BATCH_ENTRIES = 1000
+"""So many entries of a container are pickled at once."""
+
+FEW_ENTRIES = 16
+"""The entries of a smaller container are digested one by one, so a shared one is read once."""
+
+Place = tuple[str, int]
+"""The part in which an object was met first, and its number there."""
+
+_ATOMS: Mapping[type, Callable[[Any], bytes]] = {
+    str: lambda value: b"s" + value.encode("utf-8", "surrogatepass"),
+    bytes: lambda value: b"b" + digest_bytes(value),
+    int: lambda value: b"i%x" % value,
+    float: lambda value: b"f" + struct.pack("<d", value),
+    bool: lambda value: b"T" if value else b"F",
+    type(None): lambda _: b"N",
+    type(...): lambda _: b"E",
+    type(NotImplemented): lambda _: b"X",
+}
+
+_DEFINITIONS = (type, types.FunctionType, types.ModuleType)
+
+_TYPE_PARAMETERS = ("TypeVar", "ParamSpec", "TypeVarTuple")
+
+
+class ValueDigester:
+    """Digests objects. It knows functions, classes and modules by their names only; subclasses look
+    into them.
+
+    It looks at ``type(value)`` only, because ``isinstance`` makes lazy objects do their work.
+    """
+
+    def __init__(self) -> None:
+        self.part = ""
+        """The name of the part that is being digested."""
+        self._numbers = itertools.count()
+        self._known: dict[int, tuple[Any, bytes, Place | None]] = {}  # keeps the objects alive
+        self._pickler = Pickler(io.BytesIO())
+        self._process_reducers = process_object_reducers()
+
+    def begin_part(self, name: str) -> None:
+        self.part, self._numbers = name, itertools.count()
+
+    def digest(self, value: Any) -> bytes:
+        """Return the digest of an object.
+
+        Raises:
+            Exception: the object cannot be pickled; a user's ``__reduce__`` can raise anything.
+        """
+        kind: Any = type(value)
+        if (encode := _ATOMS.get(kind)) is not None:
+            return digest_bytes(encode(value))
+        if (known := self._known.get(id(value))) is not None:
+            if known[2] is not None:
+                self.note_shared(value, known[2])
+            return known[1]
+        if issubclass(kind, _DEFINITIONS):
+            digest = self.digest_all("definition", self.describe_definition(value))
+            self._known[id(value)] = value, digest, None
+            return digest
+        has_identity = kind.__hash__ is None or kind.__hash__ is object.__hash__
+        place = (self.part, next(self._numbers)) if has_identity else None
+        if kind is not tuple:  # the objects inside it can refer to it
+            cycle = place or (self.part, len(self._known))
+            self._known[id(value)] = value, self.digest_all("cycle", cycle), None
+        try:
+            digest = self._digest_contents(value, place)
+        except BaseException:
+            self._known.pop(id(value), None)
+            raise
+        self._known[id(value)] = value, digest, place
+        return digest
+
+    def digest_all(self, tag: str, values: Iterable[Any]) -> bytes:
+        """Return one digest for these objects in their order."""
+        return digest_bytes(tag.encode(), b":", b"".join([*map(self.digest, values)]))
+
+    def describe_definition(self, value: Any) -> tuple[Any, ...]:
+        """Return what stands for a function, a class or a module."""
+        if type(value) is types.FunctionType:
+            return value.__module__, value.__qualname__, value.__code__
+        if issubclass(type(value), type):
+            return str(value.__module__), value.__qualname__
+        return (value.__name__,)
+
+    def identify(self, value: Any, place: Place | None) -> str:
+        """Return what tells a possible marker from others with the same contents."""
+        return ""
+
+    def note_shared(self, value: Any, place: Place) -> None:
+        """Note that an object was met again whose identity can matter."""
+
+    def note_name(self, module: str, name: str) -> None:
+        """Note that an object is known by its name in a module."""
+
+    def sort(self, members: Iterable[Any]) -> list[Any]:
+        """Return the members of a set in an order that does not depend on their hashes."""
+        return sorted(members, key=lambda member: ValueDigester().digest(member))
+
+    def _digest_contents(self, value: Any, place: Place | None) -> bytes:
+        kind: Any = type(value)
+        if kind is list or kind is tuple:
+            return self._digest_sequence(kind.__name__, value)
+        if kind is dict:
+            keys = self._digest_sequence("keys", [*value])
+            return digest_bytes(b"dict:", keys, self._digest_sequence("values", [*value.values()]))
+        if kind is set or kind is frozenset:
+            return self._digest_sequence(kind.__name__, self._order(value))
+        if kind is types.CodeType:
+            facts = read_code(value)
+            return self.digest_all("code", (facts.digest, *facts.constants))
+        if kind in (bytearray, memoryview, pickle.PickleBuffer):
+            view = memoryview(value)
+            data = digest_bytes(view if view.c_contiguous else view.tobytes())
+            return self.digest_all(kind.__name__, (view.format, view.shape, data))
+        return self.digest_all("object", self._describe_object(value, place))
+
+    def _digest_sequence(self, tag: str, values: Any) -> bytes:
+        if len(values) < FEW_ENTRIES:
+            return self.digest_all(tag, values)
+        batches = (values[at : at + BATCH_ENTRIES] for at in range(0, len(values), BATCH_ENTRIES))
+        digests = [digest_plain(batch) or self.digest_all("batch", batch) for batch in batches]
+        return digest_bytes(tag.encode(), b" in batches:", *digests)
+
+    def _order(self, members: Iterable[Any]) -> list[Any]:
+        if {*map(type, members)} in ({str}, {int}, {bytes}):
+            return sorted(members)
+        return self.sort(members)
+
+    def _describe_object(self, value: Any, place: Place | None) -> tuple[Any, ...]:
+        kind: Any = type(value)
+        if kind is object:
+            installed = reduce_marker(value)
+            return installed if installed[0] is getattr else (self.identify(value, place),)
+        if markers.is_marker_class(kind):
+            return kind, self.identify(value, place), *objects.attributes_and_slots(value)
+        if issubclass(kind, enum.Enum):
+            attributes = vars(value) if is_user_class(kind) else {}
+            public = {name: item for name, item in attributes.items() if name != "_inverted_"}
+            return kind, value._name_, value._value_, public
+        if kind is functools._lru_cache_wrapper:
+            return kind, value.cache_parameters(), without_docstring(vars(value))
+        if kind in (types.GetSetDescriptorType, types.MemberDescriptorType):
+            return value.__objclass__, value.__name__
+        if kind is types.MethodType and not self._is_module_function(value):
+            return value.__func__, value.__self__
+        if kind is property:
+            return kind, value.fget, value.fset, value.fdel
+        if kind.__name__ == "_tuplegetter":
+            return kind, value.__reduce__()[1][0]
+        if kind.__name__ in _TYPE_PARAMETERS and kind.__module__ == "typing":
+            limits = getattr(value, "__bound__", None), getattr(value, "__constraints__", ())
+            return kind, repr(value), *limits
+        if kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
+            return _describe_array(value)
+        if kind is weakref.WeakSet or (
+            issubclass(kind, set | frozenset)
+            and kind.__reduce__ in (set.__reduce__, frozenset.__reduce__)
+        ):
+            attributes = None if kind is weakref.WeakSet else objects.attributes_and_slots(value)
+            return kind, self._order(value), attributes
+        for module, name in ((os, "environ"), (sys, "stdout"), (sys, "stderr")):
+            if value is getattr(module, name):
+                self.note_name(module.__name__, name)
+                return module, name
+        return self._describe_reduced(value)
+
+    def _is_module_function(self, method: types.MethodType) -> bool:
+        """Whether this is a method like ``random.randint``, whose object workers have their own
+        of."""
+        kind = type(method.__self__)
+        module = sys.modules.get(kind.__module__)
+        return not is_user_class(kind) and getattr(module, method.__name__, None) is method
+
+    def _describe_reduced(self, value: Any) -> tuple[Any, ...]:
+        kind: Any = type(value)
+        reducer = self._process_reducers.get(kind)
+        if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
+            reducer = reduce_thread_local
+        reduced = (reducer or self._pickler.reducer_override)(value)
+        if reduced is NotImplemented:
+            reducer = copyreg.dispatch_table.get(kind)
+            reduced = value.__reduce_ex__(PROTOCOL) if reducer is None else reducer(value)
+        if isinstance(reduced, str):
+            module = pickle.whichmodule(value, reduced)
+            self.note_name(module, reduced)
+            attributes = getattr(value, "__dict__", {})
+            is_own = is_user_class(kind) or "__wrapped__" in attributes
+            return kind, module, reduced, without_docstring(attributes) if is_own else None
+        make, arguments, state, items, pairs, fill = (*reduced, None, None, None, None)[:6]
+        if issubclass(kind, Broadcast) and make is load_broadcast:
+            arguments = arguments[:1]  # without the id of its job
+        if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
+            return kind, value.cls_var_name, value.func, value.info  # without the class's address
+        return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill
+
+
+def without_docstring(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in attributes.items() if name != "__doc__"}
+
+
+def _describe_array(array: Any) -> tuple[Any, ...]:
+    if array.dtype.hasobject or array.dtype.kind == "T":  # its memory holds addresses
+        contents = array.ravel().tolist()
+    else:
+        ordered = array.T if array.flags.f_contiguous else array
+        contents = digest_bytes(ordered.ravel().view("u1") if array.nbytes else b"")
+    return type(array), array.dtype, array.shape, array.flags.f_contiguous, contents

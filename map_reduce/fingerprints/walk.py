@@ -1,0 +1,402 @@
+"""Follows the user's functions and classes to all that they refer to.
+
+Each function, class and global variable is a part of its own, and others refer to it by its name.
+So recursion needs no care, and an edit changes only the part that was edited.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import types
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from map_reduce.fingerprints.bytecode import read_code
+from map_reduce.fingerprints.plain import digest_literal
+from map_reduce.fingerprints.tokens import TokenList
+from map_reduce.fingerprints.values import Place, ValueDigester, without_docstring
+from map_reduce.messages.cache import ObjectTokens
+from map_reduce.messages.identifiers import DIGEST_BYTES
+from map_reduce.pickling import markers
+from map_reduce.pickling.introspection import (
+    dispatch_implementations,
+    get_annotations,
+    globals_in_annotations,
+    locate,
+    owning_module,
+)
+from map_reduce.pickling.ownership import (
+    MAIN_NAMES,
+    is_user_class,
+    is_user_module,
+    managing_packages,
+)
+from map_reduce.shipping import monkeypatches
+from map_reduce.shipping.bytecode import find_imports, inner_code, names_and_strings_in
+from map_reduce.shipping.process_objects import reseed_generator
+
+ROLE_PART = "the argument "
+SHARING_PART = "the sharing of objects"
+UNKNOWN_PART = " cannot be compared with earlier runs"
+
+ANY_GLOBAL = frozenset(("globals", "eval", "exec"))
+"""Built-in functions with which code can read any global of its module."""
+
+_NAMESPACE_ATTRIBUTES = frozenset(("__globals__", "f_globals"))
+
+_DOCSTRING_READERS = frozenset(("__doc__", "getdoc"))
+
+_NOT_STATE = frozenset(
+    (
+        *("__doc__", "__file__", "__path__", "__spec__", "__loader__", "__cached__"),
+        *("__builtins__", "__warningregistry__", "__annotate__", "__conditional_annotations__"),
+    )
+)
+
+_DERIVED_ATTRIBUTES = frozenset(
+    (
+        *("__doc__", "__dict__", "__weakref__", "__firstlineno__", "__static_attributes__"),
+        *("__annotations__", "__annotate__", "__annotate_func__", "__annotations_cache__"),
+        *("__slotnames__", "_abc_impl", "_value2member_map_", "__msgspec_cache__"),
+        *("__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"),
+        *("__pydantic_parent_namespace__", "__pydantic_setattr_handlers__", "__signature__"),
+    )
+)
+"""Attributes of classes that are only notes, or that are made from others, often on first use."""
+
+_STRUCT_ATTRIBUTES = ("__struct_fields__", "__struct_encode_fields__")
+
+
+class Walk(ValueDigester):
+    """Collects the parts of a fingerprint.
+
+    Args:
+        is_input: whether it digests items, which can refer to markers of the functions.
+    """
+
+    def __init__(self, *, is_input: bool = False) -> None:
+        super().__init__()
+        self.modules: set[str] = set()
+        """The user's modules that workers import."""
+        self.whole_modules: set[str] = set()
+        """Those of them of which any function can be called."""
+        self.packages: set[str] = set()
+        """The installed modules that are used."""
+        self.words: set[str] = set()
+        """The names and the strings in the user's code."""
+        self.tokens = TokenList()
+        self._is_input = is_input
+        self._parts: dict[str, bytes] = {}
+        self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
+        self._name_counts: Counter[str] = Counter()
+        self._variables: dict[tuple[int, str], str] = {}
+        self._patches: set[tuple[str, ...]] = set()
+        self._shared: list[tuple[str, Place]] = []
+        self._docstrings: list[Any] = []
+
+    def add_roles(self, functions: Mapping[str, Any]) -> None:
+        """Add the functions of a job."""
+        for role in sorted(functions):
+            self.add_part(f"{ROLE_PART}{role}", functions[role])
+        self.run()
+
+    def add_part(self, name: str, value: Any) -> None:
+        self._todo.append((name, lambda: (value,)))
+
+    def add_patch(self, path: tuple[str, ...], value: Any) -> None:
+        """Add what the user has put at this place in an installed module."""
+        if path not in self._patches:
+            self._patches.add(path)
+            self.add_part(self._make_name(".".join(path)), value)
+
+    def add_unknown(self, what: str, reason: str) -> None:
+        """Make the fingerprint differ from all others."""
+        self._parts[f"{what}{UNKNOWN_PART} ({reason})"] = os.urandom(DIGEST_BYTES)
+
+    def add_import(self, name: str) -> None:
+        """Add a module that code imports when it runs, and of which it can use anything."""
+        module = sys.modules.get(name)
+        if module is not None and is_user_module(module):
+            self._add_whole(vars(module))
+        elif module is None:  # its source shows whose it is
+            self.modules.add(name)
+            self.whole_modules.add(name)
+            self.packages.add(name)
+        else:
+            self.packages.add(name)
+
+    def run(self) -> None:
+        """Digest the parts that were added, and those that they refer to."""
+        while self._todo:
+            name, describe = self._todo.popleft()
+            self.begin_part(name)
+            try:
+                self._parts[name] = self.digest_all("part", describe())
+            except MemoryError:
+                raise
+            except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
+                self.add_unknown(name, f"{type(error).__name__}: {str(error)[:100]}")
+
+    def finish(self) -> dict[str, bytes]:
+        """Return the digests of all parts, by their names."""
+        self.run()
+        if self._shared:
+            self._parts[SHARING_PART] = digest_literal(self._shared)
+        if self.reads_docstrings:
+            self._parts["a docstring"] = digest_literal(self._docstrings)
+        return self._parts
+
+    @property
+    def reads_docstrings(self) -> bool:
+        return not _DOCSTRING_READERS.isdisjoint(self.words)
+
+    def list_tokens(self) -> ObjectTokens:
+        return self.tokens.as_tuple()
+
+    def note_shared(self, value: Any, place: Place) -> None:
+        kind: Any = type(value)
+        has_identity = kind is object or (is_user_class(kind) and kind.__hash__ is not None)
+        if has_identity or (not self._is_input and kind in (list, dict, set)):
+            self._shared.append((self.part, place))
+
+    def note_name(self, module: str, name: str) -> None:
+        self.words.add(name)
+        if not is_user_module(sys.modules.get(module)):
+            self.packages.add(module)
+
+    def identify(self, value: Any, place: Place | None) -> str:
+        if not self._is_input:
+            self.tokens.add_marker(value, f"{self.part} {place and place[1]}")
+            return ""
+        # Items do not show which marker of the functions they have, if it has no name.
+        name = self.tokens.find_name(value)
+        if name is not None:
+            self.tokens.add_marker(value, name)
+        elif type(value) is object or markers.get_token(value) is not None:
+            self.add_unknown("a marker in the items", "no global variable has it")
+        return name or ""
+
+    def sort(self, members: Iterable[Any]) -> list[Any]:
+        find_name = self.tokens.find_name
+        return sorted(super().sort(members), key=lambda member: find_name(member) or "")
+
+    def describe_definition(self, value: Any) -> tuple[Any, ...]:
+        if issubclass(type(value), types.ModuleType):
+            if is_user_module(value):
+                self._add_whole(vars(value))
+            else:
+                self.packages.add(value.__name__)
+            return (value.__name__,)
+        module = str(value.__module__)
+        if is_installed(value):
+            self.note_name(module, value.__name__)
+            return module, value.__qualname__
+        self._note_module(module)
+        name = self._make_name(_qualify(module, value.__qualname__))
+        self._docstrings.append(value.__doc__ if type(value.__doc__) is str else None)
+        if type(value) is types.FunctionType:
+            self._todo.append((name, lambda: self._describe_function(value)))
+        else:
+            self.tokens.add_class(value, f"{name} in the items" if self._is_input else name)
+            self._todo.append((name, lambda: self._describe_class(value)))
+        return (name,)
+
+    def _make_name(self, name: str) -> str:
+        self._name_counts[name] += 1
+        count = self._name_counts[name]
+        return f"`{name}`" if count == 1 else f"`{name}` (number {count})"
+
+    def _note_module(self, name: str) -> None:
+        module = sys.modules.get(name)
+        if module is not None and name not in MAIN_NAMES:
+            (self.modules if is_user_module(module) else self.packages).add(name)
+
+    def _describe_class(self, kind: type) -> Iterator[Any]:
+        yield from (type(kind), kind.__bases__, kind.__name__)
+        yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
+        for name, value in [*vars(kind).items()]:
+            if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_"):
+                yield from (name, value)
+        if managing_packages(kind):  # these can put it into a schema, as pydantic does
+            yield kind.__doc__
+        if any(base.__module__ == "msgspec" for base in kind.__mro__):
+            yield from _describe_struct(kind)
+
+    def _describe_annotations(self, value: Any, namespace: Mapping[str, Any]) -> tuple[Any, ...]:
+        annotations = get_annotations(value)
+        return (*annotations.items(), *globals_in_annotations(annotations, namespace).items())
+
+    def _describe_function(self, function: types.FunctionType) -> Iterator[Any]:
+        if (dispatched := dispatch_implementations(function)) is not None:
+            yield dispatched
+            return
+        code, namespace = function.__code__, function.__globals__
+        cells = read_cells(function)
+        yield from (code, function.__name__, function.__defaults__, function.__kwdefaults__, cells)
+        yield without_docstring(vars(function))
+        owner = owning_module(namespace)
+        if owner is not None:
+            self._note_module(owner.__name__)
+            if not is_user_module(owner):
+                return
+        yield from self._describe_annotations(function, namespace)
+        self.words |= names_and_strings_in(code)
+        for value in (*cells.values(), *(function.__defaults__ or ())):
+            self._note_use(value, code)
+        for part in inner_code(code):
+            yield from self._describe_uses(part, namespace)
+
+    def _describe_uses(self, code: types.CodeType, namespace: dict[str, Any]) -> Iterator[Any]:
+        """Yield what stands for the globals that the code reads, and add what it imports."""
+        facts = read_code(code)
+        self._docstrings += [text for text in code.co_consts[:1] if type(text) is str]
+        for path in facts.paths:
+            if path[0] in namespace:
+                yield self._follow(namespace, path, code)
+            elif path[0] in ANY_GLOBAL:
+                self._add_whole(namespace)
+            elif path[0] in (added := monkeypatches.added_builtins()):
+                self.add_patch(("builtins", path[0]), added[path[0]])
+        for statement in find_imports(code):
+            for name in statement.modules(namespace.get("__package__") or ""):
+                self.add_import(name)
+                self._note_use(sys.modules.get(name), code)
+        for imported in facts.imported:
+            if imported is None:
+                self.add_unknown(f"a module that {self.part} imports", "its name is computed")
+            else:
+                self.add_import(imported)
+        if not _NAMESPACE_ATTRIBUTES.isdisjoint(code.co_names):
+            self._add_whole(namespace)
+            self._add_whole(_namespace_of("__main__"))
+        if {"sys", "modules"} <= {*code.co_names}:
+            self._add_whole(namespace)
+            if "__name__" not in code.co_names:
+                for name in sorted(sys.modules):
+                    if is_user_module(sys.modules.get(name)):
+                        self.add_import(name)
+
+    def _follow(
+        self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
+    ) -> Any:
+        """Return what stands for a dotted name. Of a user's module, only that attribute counts."""
+        value = namespace[path[0]]
+        self._note_use(value, code)
+        if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
+            if is_user_module(value):
+                self._note_module(value.__name__)
+                return self._follow(vars(value), path[1:], code)
+            inner = value
+            for name in path[1:]:  # the modules inside a package can be patched as well
+                inner = vars(inner).get(name)  # type: ignore[assignment]
+                if type(inner) is not types.ModuleType:
+                    break
+                self._note_use(inner, code)
+        return self._refer_to_variable(namespace, path[0])
+
+    def _note_use(self, value: Any, code: types.CodeType) -> None:
+        if type(value) is str:
+            self.words.add(value)  # it can be the name of an environment variable
+        elif issubclass(type(value), types.ModuleType) and not is_user_module(value):
+            patches = dict(monkeypatches.replaced_attributes(value, code))
+            for path in sorted(patches):
+                self.add_patch(path, patches[path])
+
+    def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
+        """Return the definition that a global variable has, or else the name of its own part."""
+        value = namespace[name]
+        if issubclass(type(value), type | types.FunctionType | types.ModuleType):
+            return (value,)
+        key = id(namespace), name
+        if key not in self._variables:
+            part = self._make_name(_qualify(str(namespace.get("__name__")), name))
+            self._variables[key] = part
+            self.add_part(part, reseed_generator(value) or value)
+        return self._variables[key]
+
+    def _add_whole(self, namespace: dict[str, Any]) -> None:
+        """Add all globals of a module, because code can look up any of them."""
+        if (id(namespace), "") in self._variables:
+            return
+        module = str(namespace.get("__name__"))
+        self._variables[id(namespace), ""] = module
+        self._note_module(module)
+        self.whole_modules.add(module)
+        names = sorted(name for name in namespace if name not in _NOT_STATE)
+        self._todo.append(
+            (
+                self._make_name(f"vars({module})"),
+                lambda: [(name, self._refer_to_variable(namespace, name)) for name in names],
+            )
+        )
+
+
+class NameWalk(Walk):
+    """Knows the user's functions and classes by their names, and by the values they were made with.
+    This tells jobs apart whose code a version stands for."""
+
+    def identify(self, value: Any, place: Place | None) -> str:
+        return self.tokens.find_name(value) or ""
+
+    def describe_definition(self, value: Any) -> tuple[Any, ...]:
+        if issubclass(type(value), types.ModuleType):
+            return (value.__name__,)
+        module = str(value.__module__)
+        name = _qualify(module, value.__qualname__)
+        if type(value) is types.FunctionType and not is_installed(value):
+            part = self._make_name(name)
+            self._todo.append((part, lambda: self._describe_function(value)))
+            name = part
+        script = _namespace_of(module).get("__file__") if module in MAIN_NAMES else None
+        return name, os.path.basename(script or "")
+
+    def _describe_function(self, function: types.FunctionType) -> Iterator[Any]:
+        if (dispatched := dispatch_implementations(function)) is not None:
+            yield dispatched[0]
+            return
+        yield read_cells(function)
+        if function.__code__.co_name == "<lambda>":
+            yield function.__code__
+        if "<" in function.__qualname__:  # defaults are a way to bind the values of variables
+            yield from (function.__defaults__, function.__kwdefaults__)
+
+
+def is_installed(value: Any) -> bool:
+    """Whether a function or class is completely known by its name and the version of a package."""
+    if type(value) is not types.FunctionType:
+        is_static = not value.__flags__ & (1 << 9)  # not a heap type: it is written in C
+        is_local = "<locals>" in value.__qualname__ or value.__module__ in ("types", "abc")
+        return is_static or not (is_user_class(value) or (is_local and locate(value) is None))
+    owner = owning_module(value.__globals__)
+    if owner is None or is_user_module(owner):
+        return False
+    place = locate(value, value.__qualname__)
+    return place is not None and not is_user_module(place[0])
+
+
+def read_cells(function: types.FunctionType) -> dict[str, Any]:
+    """Return the variables of a closure that have values."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            values[name] = cell.cell_contents
+        except ValueError:  # the cell is not filled yet
+            continue
+    return values
+
+
+def _describe_struct(kind: Any) -> Iterator[Any]:
+    yield from (getattr(kind, name) for name in _STRUCT_ATTRIBUTES)
+    yield [getattr(default, "factory", default) for default in kind.__struct_defaults__]
+    config = kind.__struct_config__
+    yield {name: getattr(config, name) for name in dir(config) if not name.startswith("_")}
+
+
+def _qualify(module: str, name: str) -> str:
+    return name if module in MAIN_NAMES else f"{module}.{name}"
+
+
+def _namespace_of(module: str) -> dict[str, Any]:
+    return getattr(sys.modules.get(module), "__dict__", {})

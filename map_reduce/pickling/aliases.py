@@ -1,0 +1,73 @@
+"""Lets a worker load pickles of an earlier run as if this run had made them.
+
+Pickles refer to the script's classes and markers by random tokens, and to the user's modules by
+their files. An alias leads from an earlier token to the present one. Such pickles also have the
+earlier definitions of their classes. One is used only if the worker has not got that class yet,
+and only until this run's definition arrives, for example with items.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.lazy import LazyModule
+
+TYPE_CHECKING = False  # as in ``util/environment.py``
+
+if TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+else:
+    machinery = LazyModule("cloudpickle.cloudpickle")
+
+
+def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]) -> None:
+    """Make the tokens of an earlier run stand for this run's objects of the same names.
+
+    Call it in a worker after the job's functions are loaded, and before the earlier pickles are.
+    """
+    tokens: dict[str, set[str]] = {}
+    for name, token in current:
+        tokens.setdefault(name, set()).add(token)
+    in_use = {token for _, token in current}
+    for name, token in earlier:
+        if token not in in_use and len(tokens.get(name, ())) == 1:
+            (PROCESS.aliases[token],) = tokens[name]
+
+
+def resolve(token: str) -> str:
+    """Return this run's token for a token of any run."""
+    return PROCESS.aliases.get(token, token)
+
+
+def track_class(token: str, make: Callable[[], Any]) -> Any:
+    """Return this process's class for the token; the one that ``make`` returns if there is none."""
+    current = resolve(token)
+    if current == token:
+        cls = machinery._lookup_class_or_track(token, make())
+        if cls in PROCESS.provisional_classes:
+            PROCESS.provisional_classes.discard(cls)
+            PROCESS.filled.discard(cls)
+        return cls
+    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(current)
+    if cls is None:
+        cls = machinery._lookup_class_or_track(current, make())
+        PROCESS.provisional_classes.add(cls)
+    else:
+        PROCESS.filled.add(cls)
+    PROCESS.loading_earlier.add(cls)
+    return cls
+
+
+def add_globals(namespace: dict[str, Any], values: Mapping[str, Any]) -> None:
+    """Add the globals that are missing, or that only an earlier definition has brought."""
+    is_main = namespace is vars(PROCESS.main)
+    for name, value in values.items():
+        if name not in namespace:
+            namespace[name] = value
+            if is_main and PROCESS.loading_earlier:
+                PROCESS.provisional_globals.add(name)
+        elif is_main and name in PROCESS.provisional_globals and not PROCESS.loading_earlier:
+            PROCESS.provisional_globals.remove(name)
+            namespace[name] = value
