@@ -211,7 +211,7 @@ class JobHandle(JobControl, Generic[K, V]):
             if self._monitor.is_released:
                 raise JobError(f"the results of job {self.id} were released; start it again")
             self._reader.check_has_pairs(status)
-            return RingInput(parts_to_splits(self._reader.parts(status)))
+            return RingInput(parts_to_splits(self._reader.parts(status)), (), self.fetch_block)
 
     def _await_unfetched(self, timeout_s: float | None) -> JobStatus | None:
         """Return the final status, or None if the results are already in this handle."""

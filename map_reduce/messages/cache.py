@@ -42,13 +42,15 @@ class CachedRange(msgspec.Struct, frozen=True, array_like=True):
 
 class ContentStamp(msgspec.Struct, frozen=True, array_like=True):
     """The bytes start … end of a file when its job was submitted: their ``digest``, and the time
-    at which the file had last changed; 0 if that time proves nothing."""
+    at which the file had last changed; 0 if that time proves nothing. The time holds only for the
+    file with this ``inode``."""
 
     path: str
     start: Count
     end: Count
     digest: bytes
     changed_ns: int = 0
+    inode: int = 0
 
 
 class CachedSplit(msgspec.Struct, frozen=True, array_like=True):

@@ -125,7 +125,7 @@ class PipelineHandle(JobControl, Generic[T]):
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
             parts = self._reader.parts(self._await_items(start_s, None))
-            return RingInput(parts_to_splits(parts, as_items=True))
+            return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
 
     def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:
         status = self._await_success(start_s, timeout_s)

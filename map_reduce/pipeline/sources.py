@@ -116,7 +116,7 @@ def _as_items(source: AnyInput) -> AnyInput:
         replace(split, first_index=index) if isinstance(split, PartItems) else split
         for split, index in zip(source.splits, accumulate(counts, initial=0), strict=False)
     ]
-    return RingInput(tuple(splits))
+    return replace(source, splits=tuple(splits))
 
 
 def _are_paths(data: Any) -> bool:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import msgspec
+
 from map_reduce.messages.cache import ContentStamp, ObjectTokens
+from map_reduce.messages.identifiers import digest_of
 
 
 class SplitContent(NamedTuple):
@@ -23,3 +26,13 @@ class SplitContent(NamedTuple):
     files: tuple[str, ...] = ()
     stamps: tuple[ContentStamp, ...] = ()
     tokens: ObjectTokens = ()
+
+
+def digest_values(*values: object) -> bytes:
+    """Return a digest of plain values and messages."""
+    return digest_of(msgspec.msgpack.encode(values))
+
+
+def place_of(*origins: object) -> str:
+    """Return the ``place`` of a split whose records come from there."""
+    return digest_values(*origins)[:4].hex()

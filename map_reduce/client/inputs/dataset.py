@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import threading
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.kinds import AnyInput, RingInput
 from map_reduce.errors import (
     JobError,
 )
 from map_reduce.messages import BlockRef, Split, get_split_bytes
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs.contents import SplitContent
 
 
 class StoredInput:
@@ -73,12 +76,19 @@ class Dataset(StoredInput):
         size_bytes: of its blocks, in one copy.
     """
 
-    def __init__(self, job: StoredInput, job_id: str, splits: tuple[Split, ...]) -> None:
+    def __init__(
+        self,
+        job: StoredInput,
+        job_id: str,
+        splits: tuple[Split, ...],
+        contents: tuple[SplitContent | None, ...] = (),
+    ) -> None:
         super().__init__()
         self.id = job_id
         self.size_bytes = sum(map(get_split_bytes, splits))
         self._job = job
         self._splits = splits
+        self._contents = contents
         self._deleted = False
 
     def __repr__(self) -> str:
@@ -88,7 +98,7 @@ class Dataset(StoredInput):
         """Return the input for ``startup``. Raises JobError if the dataset was released."""
         if self._deleted:
             raise JobError(f"dataset {self.id} was released; store it again")
-        return RingInput(self._splits)
+        return RingInput(self._splits, self._contents, self.fetch_block)
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
         """Write a block of :meth:`as_source` to ``path``, and return that."""

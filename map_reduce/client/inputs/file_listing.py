@@ -145,7 +145,7 @@ def list_files(
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
     other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
-    return FileInput(tuple(absolute_paths), format, *other_fields)
+    return FileInput(tuple(absolute_paths), format, *other_fields, remote_files.versions)
 
 
 class _PathMatches(msgspec.Struct, frozen=True):
@@ -293,12 +293,14 @@ class _RemoteFiles:
 
     Attributes:
         stored: the files that were taken.
+        versions: see :class:`FileInput`.
     """
 
     def __init__(
         self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
     ) -> None:
         self.stored: dict[str, FileText] = {}
+        self.versions: dict[str, bytes] = {}
         self._listings: dict[str, FoundFiles] = {}
         self._format = format
         self._storage = Storage(options=options)
@@ -328,7 +330,7 @@ class _RemoteFiles:
     def take(self, file: StoredFile) -> tuple[str, bool, int]:
         """Return the file's address, whether it can be read only as a whole, and its size. Raises
         InputError."""
-        from map_reduce.readers.storage.file_status import storage_for
+        from map_reduce.readers.storage.file_status import storage_for, version_digest
 
         if file.error is not None:
             raise file.error
@@ -338,6 +340,8 @@ class _RemoteFiles:
         self.stored[file.address] = FileText(
             name, 0, size, 0, size, 0, self._format, file.mark, storage
         )
+        if file.version:
+            self.versions[file.address] = version_digest(file, storage)
         in_ranges = file.in_ranges and not file.is_encoded(self._format)
         return file.address, file.size is None or (size > 0 and not in_ranges), size
 

@@ -167,7 +167,7 @@ def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> 
                         processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
                     is_last = number == len(files.paths) and stamp is not None
                     shares = tapered_shares(pieces, slots) if is_last else [1] * pieces
-                    splits += _split_file(
+                    splits += split_file(
                         whole, file, shares, numbered=numbered, processes=processes
                     )
                 elif whole.end or not kind.unit:
@@ -194,7 +194,7 @@ def _open_input(
             yield file, *snapshot_file(path, file, files.format)
 
 
-def _split_file(
+def split_file(
     whole: FileText,
     file: OpenFile | RemoteFile,
     shares: Sequence[int],
@@ -389,7 +389,7 @@ def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[Tex
         with _open_input(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
             if is_line:
-                parts = _split_file(whole, file, [1] * share, numbered=False) if whole.end else []
+                parts = split_file(whole, file, [1] * share, numbered=False) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
         for part in parts:

@@ -101,7 +101,7 @@ def item_chunks(
         InputTypeError: an item does not pickle; the message has its number or key.
         Exception: any exception that the user's iterable raises.
     """
-    take = _batch_reader(items)
+    take = batch_reader(items)
     single_task_items = SINGLE_TASK_CHUNKS * items_per_chunk
     sizes = [items_per_chunk]
     if items.length is not None:
@@ -118,7 +118,7 @@ def item_chunks(
             most = _round_up(single_task_items, items.multiple)
             batch = _extend_if_small(batch, take, most, items.keyed)
             size = max(size, len(batch))
-        for chunk in _pickle_chunks(batch, index, items.keyed):
+        for chunk in pickle_chunks(batch, index, items.keyed):
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
@@ -140,7 +140,7 @@ def _extend_if_small(
     return first.extended_by(more) if isinstance(first, DataFrameRows) else [*first, *more]
 
 
-def _batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
+def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     """Return a function that takes the next ``count`` records."""
     if isinstance(items.records, DataFrameRows):  # it is sent by columns
         rows, starts = items.records, [0]
@@ -155,12 +155,12 @@ def _batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     return lambda count: list(islice(source, count))
 
 
-def _pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
+def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
     data = pickle_items(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
         yield InlineItems(data, len(batch), first_index, keyed)
         return
     del data  # each half is pickled separately
     half = len(batch) // 2
-    yield from _pickle_chunks(batch[:half], first_index, keyed)
-    yield from _pickle_chunks(batch[half:], first_index + half, keyed)
+    yield from pickle_chunks(batch[:half], first_index, keyed)
+    yield from pickle_chunks(batch[half:], first_index + half, keyed)

@@ -5,13 +5,18 @@ An input is either items in this process, or files, or splits that are already i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.messages import FileText, Split, TextFormat, UnreadFile
+from map_reduce.messages import BlockRef, FileText, Split, TextFormat, UnreadFile
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from map_reduce.client.inputs.contents import SplitContent
 
 
 class ItemInput(msgspec.Struct, frozen=True):
@@ -45,6 +50,8 @@ class FileInput(msgspec.Struct, frozen=True):
     stored: Mapping[str, FileText] = MappingProxyType({})
     size_bytes: int = 0
     """The size of the files on disk when they were listed."""
+    versions: Mapping[str, bytes] = MappingProxyType({})
+    """For addresses whose stores tell reliably when a file changes: a digest that changes then."""
 
     def name_of(self, path: str) -> str:
         """Return the name of a file for people, without the secrets of its address."""
@@ -52,9 +59,15 @@ class FileInput(msgspec.Struct, frozen=True):
 
 
 class RingInput(msgspec.Struct, frozen=True):
-    """Splits that are in the ring already, and do not change."""
+    """Splits that are in the ring already, and do not change.
+
+    A job with a cache needs their ``contents``. If these were not noted when the splits were
+    stored, it reads their blocks with ``fetch_block``, which writes one to a path.
+    """
 
     splits: tuple[Split, ...]
+    contents: tuple[SplitContent | None, ...] = ()
+    fetch_block: Callable[[BlockRef, Path], Path] | None = None
 
 
 AnyInput = ItemInput | FileInput | RingInput

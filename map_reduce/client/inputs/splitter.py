@@ -30,11 +30,21 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs import file_splits, reservoir, table_warnings
+    from map_reduce.client.inputs import (
+        file_splits,
+        reservoir,
+        stable_files,
+        stable_items,
+        stored_contents,
+        table_warnings,
+    )
     from map_reduce.client.inputs.contents import SplitContent
     from map_reduce.client.inputs.file_splits import TextBlock
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for files, and for jobs that sort
+else:  # only for files, and for jobs that sort or have a cache
+    stable_files = LazyModule("map_reduce.client.inputs.stable_files")
+    stable_items = LazyModule("map_reduce.client.inputs.stable_items")
+    stored_contents = LazyModule("map_reduce.client.inputs.stored_contents")
     reservoir = LazyModule("map_reduce.client.inputs.reservoir")
     file_splits = LazyModule("map_reduce.client.inputs.file_splits")
     table_warnings = LazyModule("map_reduce.client.inputs.table_warnings")
@@ -75,6 +85,8 @@ class InputSplitter:
         put: stores a block of the job's input.
         check: checks that the job's functions unpickle, before anything big is stored.
         numbered: whether the job needs the numbers of lines.
+        stable: for a job with a cache: cut by the input alone, whatever ``slots`` and ``numbered``
+            are, and describe the content of each split.
     """
 
     def __init__(
@@ -85,12 +97,14 @@ class InputSplitter:
         check: Callable[[], object],
         *,
         numbered: bool = True,
+        stable: bool = False,
     ) -> None:
         self._access = access
         self._slots = slots
         self._put = put
         self._check = check
         self._numbered = numbered
+        self._stable = stable
 
     def prepare(
         self, source: AnyInput | SampleInput, *, keep_sample: bool
@@ -109,7 +123,7 @@ class InputSplitter:
             return source
         self._access.expect_work()
         self._check()
-        return RingInput(self._store_files(source))
+        return self._store_files(source)
 
     def split(self, sources: Iterable[AnyInput | SampleInput]) -> SplitInput:
         """Split all inputs, one after another.
@@ -122,30 +136,55 @@ class InputSplitter:
             next((part.readers for part in inputs if part.readers), ()),
             sum(part.input_bytes for part in inputs),
             tuple(itertools.accumulate(len(part.splits) for part in inputs)),
+            tuple(content for part in inputs for content in part.contents),
         )
 
     def store(self, source: ItemInput | FileInput) -> tuple[Split, ...]:
         """Store an entire input in blocks that outlive a job."""
+        return self.store_input(source).splits
+
+    def store_input(self, source: ItemInput | FileInput) -> RingInput:
+        """Like :meth:`store`; if the splits are stable, their contents come with them."""
         if isinstance(source, FileInput):
             _check_table_rows(source)
             return self._store_files(source, lasting=True)
-        return tuple(
-            chunk.in_block(self._put(chunk.data), lasting=True) for chunk in self._chunks(source)
-        )
+        contents: list[SplitContent | None] = []
+        chunks = self._chunks(source, contents)
+        splits = tuple(chunk.in_block(self._put(chunk.data), lasting=True) for chunk in chunks)
+        return RingInput(splits, tuple(contents))
 
     def _split_source(self, source: AnyInput | SampleInput) -> SplitInput:
         if isinstance(source, FileInput):
             return self._split_files(source)
+        contents: list[SplitContent | None] = []
         if isinstance(source, RingInput):
             splits = source.splits
+            if self._stable:
+                contents += source.contents or stored_contents.describe_stored(source)
         elif isinstance(source, ItemInput):
-            splits = tuple(self._inline_or_store(self._chunks(source)))
+            splits = tuple(self._inline_or_store(self._chunks(source, contents)))
         else:
             splits = tuple(self._split_sample(source))
-        return SplitInput(splits, (), sum(map(get_split_bytes, splits)))
+        size_bytes = sum(map(get_split_bytes, splits))
+        return SplitInput(splits, (), size_bytes, contents=self._one_for_each(splits, contents))
 
-    def _chunks(self, source: ItemInput) -> Iterator[InlineItems]:
-        return item_chunks(source, self._slots, self._access.cluster.items_per_chunk)
+    def _one_for_each(
+        self, splits: Sequence[Split], contents: Sequence[SplitContent | None]
+    ) -> tuple[SplitContent | None, ...]:
+        """Complete the contents of the first splits. Samples and unread files have none."""
+        return (*contents, *[None] * (len(splits) - len(contents))) if self._stable else ()
+
+    def _chunks(
+        self, source: ItemInput, contents: list[SplitContent | None]
+    ) -> Iterator[InlineItems]:
+        """Yield the chunks; if they are stable, add the content of each to ``contents``."""
+        items_per_chunk = self._access.cluster.items_per_chunk
+        if not self._stable:
+            yield from item_chunks(source, self._slots, items_per_chunk)
+            return
+        for chunk in stable_items.stable_chunks(source, items_per_chunk):
+            contents.append(stable_items.describe_chunk(chunk))
+            yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
         """Send few bytes inside the job's specification: then no block is stored, and no node is
@@ -176,30 +215,38 @@ class InputSplitter:
             else:
                 yield piece
 
-    def _store_files(self, files: FileInput, *, lasting: bool = False) -> tuple[Split, ...]:
+    def _store_files(self, files: FileInput, *, lasting: bool = False) -> RingInput:
         splits: list[Split] = []
+        contents: list[SplitContent | None] = []
         unread: list[UnreadFile] = []
-        for block in file_splits.read_file_blocks(files, self._slots):
+        block_bytes = stable_files.BLOCK_BYTES if self._stable else 0
+        for block in file_splits.read_file_blocks(files, self._slots, block_bytes):
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
                 splits.append(self._store_text(block, lasting))
-        return (*splits, *_unread_splits(unread))
+                if self._stable:
+                    contents.append(stable_files.describe_block(block))
+        splits += _unread_splits(unread)
+        return RingInput(tuple(splits), self._one_for_each(splits, contents))
 
     def _store_text(self, block: TextBlock, lasting: bool = False) -> BlockText:
         ref = self._put(block.data)
         return BlockText(ref, block.path, block.start, block.first_line, block.format, lasting)
 
     def _split_files(self, files: FileInput) -> SplitInput:
-        plan = file_splits.plan_file_splits(files, self._slots, numbered=self._numbered)
+        if self._stable:
+            plan, contents = stable_files.plan_stable_splits(files)
+        else:
+            plan = file_splits.plan_file_splits(files, self._slots, numbered=self._numbered)
+            contents = ()
         members = self._access.with_retries(self._access.members)
         if all(self._can_read_files(member, plan.stamps) for member in members):
-            return SplitInput(
-                (*plan.splits, *_unread_splits(plan.unread)), members, plan.total_bytes
-            )
+            splits = (*plan.splits, *_unread_splits(plan.unread))
+            contents = self._one_for_each(splits, contents)
+            return SplitInput(splits, members, plan.total_bytes, contents=contents)
         self._check()
-        splits = self._store_files(files)
-        return SplitInput(splits, (), sum(map(get_split_bytes, splits)))
+        return self._split_source(self._store_files(files))
 
     def _can_read_files(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.errors import InputError
+from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.splits import Storage, TextFormat
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage import s3
@@ -19,7 +20,10 @@ from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.content_encoding import needs_decoding, parse_encodings
 from map_reduce.util.redaction import S3_SCHEMES
 
-_VERSION_FIELDS = ("ETag", "etag", "generation", "md5Hash", "Last-Modified", "LastModified")
+_STRONG_FIELDS = ("ETag", "etag", "generation", "md5Hash")
+
+
+_VERSION_FIELDS = (*_STRONG_FIELDS, "Last-Modified", "LastModified")
 
 
 _TIME_FIELDS = (
@@ -39,6 +43,7 @@ class StoredFile(NamedTuple):
     ``error``: why it cannot be read, although a name or pattern matches it.
     ``encodings``: its ``Content-Encoding``, as far as known. ``redirect``: where a web server has
     sent the request. ``is_listed``: the address is from a listing, not from the user.
+    ``version``: see :func:`strong_version`.
     """
 
     address: str
@@ -49,6 +54,7 @@ class StoredFile(NamedTuple):
     encodings: tuple[str, ...] = ()
     redirect: str = ""
     is_listed: bool = False
+    version: str = ""
 
     def is_encoded(self, format: TextFormat) -> bool:
         """Whether it has to be fetched whole and decoded before it can be read in this format."""
@@ -63,7 +69,8 @@ def status_from_info(address: str, info: Mapping[str, Any]) -> StoredFile:
             address, None, version_checksum(info), in_ranges=False, encodings=encodings
         )
     encodings = parse_encodings(info.get("ContentEncoding"))
-    return StoredFile(address, info["size"], version_checksum(info), encodings=encodings)
+    mark, version = version_checksum(info), strong_version(info)
+    return StoredFile(address, info["size"], mark, encodings=encodings, version=version)
 
 
 def status_from_listing(address: str, info: Mapping[str, Any]) -> StoredFile:
@@ -78,6 +85,29 @@ def storage_for(file: StoredFile, storage: Storage) -> Storage:
         return storage
     options = {**decode_options(storage), s3.LITERAL_KEYS: True}
     return Storage(storage.address, msgspec.json.encode(options).decode())
+
+
+def strong_version(info: Mapping[str, Any]) -> str:
+    """Return a text that changes whenever the file's bytes do; "" if the store promises none.
+
+    Neither a weak ETag nor a time alone does. HDFS gives a file that is written again a new number.
+    """
+    for name in _STRONG_FIELDS:
+        if value := info.get(name):
+            return "" if str(value).startswith("W/") else str(value).strip('"')
+    if info.get("fileId") and info.get("modificationTime"):
+        return f"{info['fileId']} {info['modificationTime']}"
+    return ""
+
+
+def version_digest(file: StoredFile, storage: Storage) -> bytes:
+    """Return a digest that stands for the bytes of a file with a ``version``.
+
+    Different files can have the same ETag, so it covers all that selects the file, except for the
+    query of a redirect, which is usually a signature that differs each time.
+    """
+    origin = file.address, storage.options, file.redirect.partition("?")[0]
+    return digest_of(ascii((origin, file.version, file.size, file.encodings)).encode())
 
 
 def version_checksum(info: Mapping[str, Any]) -> int:

@@ -14,7 +14,7 @@ from map_reduce.messages.splits import FileText, Storage
 from map_reduce.readers.storage import time_limits
 from map_reduce.readers.storage.connections import PendingRequest
 from map_reduce.readers.storage.content_encoding import decode_content, parse_encodings
-from map_reduce.readers.storage.file_status import StoredFile, version_checksum
+from map_reduce.readers.storage.file_status import StoredFile, strong_version, version_checksum
 from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import describe_store_error
@@ -31,6 +31,7 @@ class _RangeResponse(NamedTuple):
     in_ranges: bool
     encodings: tuple[str, ...]
     redirect: str
+    version: str
 
 
 class WebStore(RemoteStore):
@@ -47,7 +48,9 @@ class WebStore(RemoteStore):
         except InputMissingError:
             return None
         file = StoredFile(self.address, response.size, response.mark, response.in_ranges)
-        return file._replace(encodings=response.encodings, redirect=response.redirect)
+        return file._replace(
+            encodings=response.encodings, redirect=response.redirect, version=response.version
+        )
 
     def page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
         """Return a page's final address and its links. Raises as :meth:`retry`.
@@ -155,9 +158,8 @@ class WebStore(RemoteStore):
             size = int(content_range[2]) if content_range else None
             encodings = parse_encodings(response.headers.get("Content-Encoding"))
             redirect = str(response.url) if response.history else ""
-            result = _RangeResponse(
-                b"", size, version_checksum(response.headers), True, encodings, redirect
-            )
+            mark, version = version_checksum(response.headers), strong_version(response.headers)
+            result = _RangeResponse(b"", size, mark, True, encodings, redirect, version)
             if response.status == 416:
                 if size is not None and size <= start:  # there are no such bytes
                     return result._replace(encodings=())

@@ -1,0 +1,96 @@
+"""Remembers what earlier runs have found out about files, so that these are not read again.
+
+The memo is an SQLite database in the user's cache folder. It only saves time: whatever is missing,
+damaged, locked or cannot be written is worked out again. Each value has a checksum, because SQLite
+does not notice damage inside a row.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from map_reduce.messages.identifiers import DIGEST_BYTES, digest_of
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.user_folders import cache_folder
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+log = LazyLogger(__name__)
+
+MEMO_BYTES_MAX = 128 << 20
+"""Enough for half a million files. Beyond it, the values that were written first are dropped."""
+
+LOCK_WAIT_S = 2.0
+"""How long to wait for another run that is writing."""
+
+
+def recall(keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    """Return the values of those keys that are known."""
+    values: dict[bytes, bytes] = {}
+
+    def read(database: Connection) -> None:
+        database.execute("BEGIN")  # one lock for all keys
+        for key in keys:
+            row = database.execute("SELECT value FROM memo WHERE key = ?", (key,)).fetchone()
+            if row and type(row[0]) is bytes:
+                checksum, value = row[0][:DIGEST_BYTES], row[0][DIGEST_BYTES:]
+                if checksum == digest_of(key + value):
+                    values[key] = value
+
+    _use_database(read)
+    return values
+
+
+def remember(values: Mapping[bytes, bytes]) -> None:
+    """Store these values in place of earlier ones with the same keys."""
+
+    def write(database: Connection) -> None:
+        rows = ((key, digest_of(key + value) + value) for key, value in values.items())
+        database.executemany("REPLACE INTO memo VALUES (?, ?)", rows)
+        while _size_bytes(database) > MEMO_BYTES_MAX and _drop_oldest(database):
+            continue
+
+    if values:
+        _use_database(write)
+
+
+def _size_bytes(database: Connection) -> int:
+    pages, free, page_bytes = (
+        int(database.execute(f"PRAGMA {name}").fetchone()[0])
+        for name in ("page_count", "freelist_count", "page_size")
+    )
+    return (pages - free) * page_bytes
+
+
+def _drop_oldest(database: Connection) -> int:
+    """Delete a quarter of the values, and return their number."""
+    oldest = "SELECT rowid FROM memo ORDER BY rowid LIMIT (SELECT count(*) / 4 + 1 FROM memo)"
+    return database.execute(f"DELETE FROM memo WHERE rowid IN ({oldest})").rowcount
+
+
+def _use_database(action: Callable[[Connection], None]) -> None:
+    """Run an action as one transaction. A failure is only logged."""
+    try:
+        import sqlite3  # late: Python can be built without it
+    except ImportError as error:
+        log.info("files are read again in each run: %s", error)
+        return
+    path = cache_folder() / "files" / "memo.sqlite"
+    try:
+        for folder in (path.parent.parent, path.parent):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):  # SQLite would let everybody read it
+            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+        with contextlib.closing(sqlite3.connect(path, LOCK_WAIT_S)) as database, database:
+            database.execute("PRAGMA synchronous = OFF")
+            database.execute("CREATE TABLE IF NOT EXISTS memo (key BLOB UNIQUE, value BLOB)")
+            action(database)
+    except (OSError, UnicodeError, sqlite3.Error) as error:
+        log.info("cannot use %s, so files are read again: %s", path, error)
+        if not isinstance(error, OSError) and "locked" not in str(error):  # it is damaged
+            with contextlib.suppress(OSError):  # the next run tries again
+                path.unlink()

@@ -1,0 +1,58 @@
+"""Hashes the bytes of a local file, and checks later that they are still the same."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable
+
+from map_reduce.errors import InputError
+from map_reduce.messages.cache import ContentStamp
+from map_reduce.messages.identifiers import DIGEST_BYTES
+from map_reduce.readers.storage.local import OpenFile, changed_error, open_file
+
+READ_BYTES = 1 << 18
+"""Size of each read: it fits a processor's cache, and has whole characters of UTF-16 and UTF-32."""
+
+
+def hash_bytes(data: bytes) -> bytes:
+    """Return the digest of some input. Most processors have instructions for SHA-256."""
+    return hashlib.sha256(data).digest()[:DIGEST_BYTES]
+
+
+def hash_range(
+    file: OpenFile, start: int, end: int, inspect: Callable[[bytes], object] = len
+) -> bytes:
+    """Return :func:`hash_bytes` of a part of a file. ``inspect`` is called with each piece.
+
+    Raises:
+        InputChangedError: the file ends before ``end``.
+        OSError: it cannot be read.
+    """
+    digest = hashlib.sha256()
+    for position in range(start, end, READ_BYTES):
+        size = min(READ_BYTES, end - position)
+        data = b""
+        while len(data) < size:
+            if not (more := file.read_at(position + len(data), size - len(data))):
+                raise changed_error(str(file.name), "it became shorter while it was read")
+            data += more
+        digest.update(data)
+        inspect(data)
+    return digest.digest()[:DIGEST_BYTES]
+
+
+def is_unchanged(stamp: ContentStamp) -> bool:
+    """Whether a file still has the bytes of a stamp; it may have grown. False if it is unreadable.
+
+    The bytes are read only if the file's status does not prove that.
+    """
+    try:
+        with open_file(stamp.path) as file:
+            status = os.fstat(file.fileno())
+            is_untouched = (status.st_ctime_ns, status.st_ino) == (stamp.changed_ns, stamp.inode)
+            if stamp.changed_ns and is_untouched:
+                return True
+            return hash_range(file, stamp.start, stamp.end) == stamp.digest
+    except (InputError, OSError, ValueError):  # a null character in the path
+        return False
