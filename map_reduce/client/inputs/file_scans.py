@@ -28,7 +28,7 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce._version import __version__
+from map_reduce._version import VERSION
 from map_reduce.client.inputs import file_memo
 from map_reduce.client.inputs.file_splits import split_file
 from map_reduce.client.inputs.growing_files import snapshot_file
@@ -86,7 +86,7 @@ _decode_scan = msgspec.msgpack.Decoder(FileScan).decode
 
 def scan_files(files: FileInput) -> list[FileScan | InputError]:
     """Return the scan of each file, or the reason why it cannot be read."""
-    reading = digest_of(_encode((__version__, _SCAN_VERSION, FIRST_PART_BYTES, files.format)))
+    reading = digest_of(_encode((VERSION, _SCAN_VERSION, FIRST_PART_BYTES, files.format)))
     keys = [digest_of(reading + _encode((path, files.versions.get(path)))) for path in files.paths]
     known = file_memo.recall(keys)
     scans: list[FileScan | InputError | Future[FileScan | InputError]] = []
