@@ -137,7 +137,7 @@ def rewrite(path, text):
 
 def csv_text(count):
     text = io.StringIO()
-    rows = [("n", "text"), *((n, f'a\n"{n}"\n;b') for n in range(count))]
+    rows = [("n", "text"), *((n, f'a\n"{n}"\nb') for n in range(count))]
     csv.writer(text, delimiter=";").writerows(rows)
     return text.getvalue()
 

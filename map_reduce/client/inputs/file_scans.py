@@ -194,6 +194,7 @@ class _Scanner:
         if whole.end > FIRST_PART_BYTES:
             with open_split(whole) as file:
                 parts = split_file(whole, file, [*_part_sizes(whole.end)])
+                file.check_unchanged(whole)  # the cuts are remembered for this version
         version = self._files.versions.get(address)
         return FileScan(whole.end, tuple(parts), (version,) * len(parts) if version else ())
 
