@@ -42,7 +42,9 @@ def describe_stored(source: RingInput) -> Iterator[SplitContent | None]:
             elif source.fetch_block is None:
                 yield None
             else:
-                yield _describe(split, source.fetch_block(ref, Path(folder, "block")).read_bytes())
+                path = source.fetch_block(ref, Path(folder, "block"))
+                yield _describe(split, path.read_bytes())
+                path.unlink()
 
 
 def _describe(split: Split, block: bytes) -> SplitContent | None:
