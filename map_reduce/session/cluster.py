@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce._version import PYTHON
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.errors import ClusterError, NoNodeError, Unreachable
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
 from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
@@ -37,6 +38,7 @@ from map_reduce.transport.resolver import is_ip_address
 from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
+    from map_reduce.cache.store import CacheStore, ManagedStore
     from map_reduce.messages import WrittenLine
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.node import Node
@@ -124,6 +126,33 @@ class Session:
         """Whether jobs run only on this machine, in processes of this user."""
         is_foreign = self._remote or (self._node is not None and self._node.config.worker_user)
         return self._node is not None and not is_foreign
+
+    @property
+    def cache(self) -> CacheStore:
+        """The cache that this cluster's jobs use.
+
+        Raises:
+            ConfigError: the workers are those of another engine.
+        """
+        if self._remote:
+            raise ConfigError(
+                "the cache needs an embedded node or a ring, but this job would run on Dask, Ray, "
+                "Spark or an executor. Leave out Options(cache=...), or run the job without that "
+                "engine: in this script, or on a ring (`map-reduce cluster`)"
+            )
+        return self.ring_cache if self._node is None else self._node.cache
+
+    @cached_property
+    def ring_cache(self) -> ManagedStore:
+        """The cache of a cluster that is not in this process."""
+        from map_reduce.cache.ring_requests import CacheRequests  # late: few jobs have a cache
+        from map_reduce.server.cache import open_ring_cache
+
+        requests = CacheRequests(self.peers, self.recent_members)
+        self._closers.callback(requests.close)
+        return open_ring_cache(
+            requests, self.peers, self._locate_cached, self.blocks, replicas=self.cluster.replicas
+        )
 
     def _client_records(self) -> Records:
         import secrets  # late: it loads OpenSSL, which an embedded node does not need
