@@ -1,0 +1,188 @@
+"""Map attempts with a cache: any pieces, entries and divisions give the pairs of a plain run."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+from execution_runs import attempt, folder, items_split, reduce_work, results_of
+from hypothesis import given
+from hypothesis import strategies as st
+
+from map_reduce import counter, origin, reducers
+from map_reduce.client.caching.combiners import Combining
+from map_reduce.client.caching.feeds import choose_ranges
+from map_reduce.execution import batches
+from map_reduce.execution.cache import attempt as cached_attempt
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.map import task as map_task
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages import (
+    CachedSplit,
+    CacheEntry,
+    CacheWork,
+    Failed,
+    FileText,
+    MapOutput,
+    MapWork,
+    Skipping,
+    TextFormat,
+)
+from map_reduce.messages.local_files import LocalInput
+
+KEY = "0" * 32
+RECORDS = 40
+CUTS = st.sets(st.integers(1, RECORDS - 1), max_size=5)
+
+
+class Runs:
+    """Runs of one split, which share their entries."""
+
+    def __init__(self, here, split):
+        self.here, self.split = here, split
+        self.entries = {}
+        self.tracker = ProgressTracker()
+        self.outputs = []
+
+    def store(self, name, path):
+        self.entries[name] = path.rename(self.here / name)
+
+    def ranges(self, place="", combining=None, skips=True):
+        entries = [CacheEntry(KEY, name, 0) for name in self.entries]
+        return choose_ranges(entries, place, combining or Combining(), skips=skips)
+
+    def run(self, functions, cuts=(), partitions=2, lost=(), skipping=None, ranges=None):
+        """Map the split in tasks that are cut here, and return the results."""
+        ranges = self.ranges() if ranges is None else ranges
+        files = {
+            cached: None if number in lost else self.entries[cached.entry.name]
+            for number, cached in enumerate(ranges)
+        }
+        mapped, self.outputs = [], []
+        for first, last in pairwise([0, *sorted(cuts), None]):
+            own = tuple(
+                cached
+                for cached in ranges
+                if (cached.last is None or cached.last > first)
+                and (last is None or cached.first < last)
+            )
+            cache = CacheWork(CachedSplit(KEY, "ab", own))
+            work = MapWork(self.split, partitions, first=first, last=last, cache=cache)
+            self.tracker = ProgressTracker()
+            self.tracker.on_entry = self.store
+            local = LocalInput(entries=tuple(map(files.get, own)))
+            path = self.here / f"map{first}"
+            outcome, _ = attempt(work, functions, path, local, self.tracker, skipping=skipping)
+            if isinstance(outcome, Failed):
+                return outcome
+            assert isinstance(outcome, MapOutput)
+            self.outputs.append(outcome)
+            mapped.append((path, outcome.sizes))
+        work, local = reduce_work(mapped, 0, partitions)
+        return dict(results_of(*attempt(work, functions, self.here / "reduced", local)))
+
+
+def as_list(key, values):
+    return list(values)
+
+
+@given(
+    runs=st.lists(
+        st.tuples(CUTS, CUTS, st.integers(1, 5), st.sets(st.integers(0, 6))), min_size=2, max_size=4
+    )
+)
+def test_only_records_without_an_entry_are_mapped_however_tasks_are_divided(runs):
+    with folder() as here:
+        cache = Runs(here, items_split(list(range(RECORDS))))
+        for cuts, piece_ends, partitions, lost in runs:
+            calls = []
+
+            def remainder(index, number, calls=calls, piece_ends=piece_ends):
+                calls.append(number)
+                counter("seen").add()
+                if number in piece_ends:
+                    cache.tracker.window.end_piece()
+                return [(number % 3, number)]
+
+            stored = {
+                record
+                for number, cached in enumerate(cache.ranges())
+                if number not in lost
+                for record in range(cached.first, RECORDS if cached.last is None else cached.last)
+            }
+            results = cache.run(LoadedFunctions(remainder, as_list, None), cuts, partitions, lost)
+            assert results == {key: list(range(key, RECORDS, 3)) for key in range(3)}
+            assert calls == sorted(set(range(RECORDS)) - stored)
+            outputs = cache.outputs
+            assert sum(dict(out.tally.counters).get("seen", 0) for out in outputs) == RECORDS
+            assert sum(out.counts.records_in for out in outputs) == RECORDS
+            assert sum(out.counts.records_reused for out in outputs) == len(stored)
+
+
+def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch):
+    path = tmp_path / "lines.txt"
+    path.write_text("".join(f"{number:099}\n" for number in range(30_000)))
+    status = path.stat()
+    split = FileText(str(path), 0, status.st_size, 0, status.st_size, status.st_mtime_ns, TextFormat())
+    reads = []
+
+    def counting_reads(*arguments, **options):
+        reads.append(1)
+        return batches.read_batches(*arguments, **options)
+
+    monkeypatch.setattr(map_task, "read_batches", counting_reads)
+    monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
+    cache = Runs(tmp_path, split)
+    functions = LoadedFunctions(lambda number, line: [(0, (number, int(line)))], as_list, None)
+    assert cache.run(functions) == {0: [(number, number) for number in range(30_000)]}
+    assert len(cache.entries) > 10
+    assert len(reads) == 1
+    assert cache.outputs[0].counts.bytes_in == status.st_size
+
+
+def test_pieces_before_a_failed_record_are_kept(tmp_path):
+    cache = Runs(tmp_path, items_split(list(range(10))))
+
+    def fail_at_7(index, number):
+        if number == 4:
+            cache.tracker.window.end_piece()
+        return [(0, 1 // (number - 7))]
+
+    assert isinstance(cache.run(LoadedFunctions(fail_at_7, as_list, None)), Failed)
+    assert [(cached.first, cached.last) for cached in cache.ranges()] == [(0, 5)]
+
+
+def test_a_record_that_failed_for_a_passing_reason_is_the_only_one_tried_again(tmp_path):
+    cache = Runs(tmp_path, items_split(list(range(10))))
+    calls, down = [], {3}
+
+    def fetch(index, number):
+        calls.append(number)
+        if number in down:
+            raise ConnectionError("refused")
+        return [(0, 10 // (number - 8) * 0 + number)]
+
+    functions = LoadedFunctions(fetch, as_list, None)
+    assert isinstance(cache.run(functions, skipping=Skipping()), Failed)  # it needs confirmation
+    calls.clear()
+    down.clear()
+    results = cache.run(functions, skipping=Skipping(), ranges=cache.ranges(place="ab"))
+    assert results == {0: [0, 1, 2, 3, 4, 5, 6, 7, 9]}
+    assert calls == [3]
+    assert [bad.where for bad in cache.outputs[0].tally.skipped] == ["item 8"]
+    assert [cached.last for cached in cache.ranges(place="ab", skips=False)] == [3, 4]
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_an_entry_depends_on_its_place_only_if_origins_were_asked_for(tmp_path, asks):
+    cache = Runs(tmp_path, items_split([1]))
+    cache.run(LoadedFunctions(lambda i, item: [(asks and origin().number, 1)], as_list, None))
+    assert cache.ranges(place="ab")
+    assert bool(cache.ranges(place="cd")) is not asks
+
+
+def test_values_that_were_kept_can_be_counted_later(tmp_path):
+    cache = Runs(tmp_path, items_split(["a", "b", "a"]))
+    cache.run(LoadedFunctions(lambda index, word: [(word, "text")], as_list, None))
+    counting = assemble_functions(lambda index, word: 1 / 0, reducers.count, None)
+    assert cache.run(counting) == {"a": 2, "b": 1}
