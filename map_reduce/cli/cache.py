@@ -69,5 +69,7 @@ def _format_listing(listing: CacheListing) -> str:
         for label, entries, size, used_at_s in listing.jobs
     )
     width = max(len(row[0]) for row in rows)
-    lines = [f"{job:<{width}}  {entries:>9}  {size:>8}  {used}" for job, entries, size, used in rows]
+    lines = [
+        f"{job:<{width}}  {entries:>9}  {size:>8}  {used}" for job, entries, size, used in rows
+    ]
     return "\n".join([*lines, summary])

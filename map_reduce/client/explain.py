@@ -144,7 +144,9 @@ def describe_cache(figures: Figures) -> str:
     """Say what a job has reused from the cache; "" if it has no cache."""
     if not figures.entries_unusable:
         return figures.cache
-    entries = "1 entry" if figures.entries_unusable == 1 else f"{figures.entries_unusable:,} entries"
+    entries = (
+        "1 entry" if figures.entries_unusable == 1 else f"{figures.entries_unusable:,} entries"
+    )
     return f"{figures.cache}; mapped {entries} again (damaged or gone)"
 
 

@@ -121,9 +121,11 @@ def test_only_records_without_an_entry_are_mapped_however_tasks_are_divided(runs
 
 def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch):
     path = tmp_path / "lines.txt"
-    path.write_text("".join(f"{number:099}\n" for number in range(30_000)))
+    path.write_text("".join(f"{number:03999}\n" for number in range(600)))
     status = path.stat()
-    split = FileText(str(path), 0, status.st_size, 0, status.st_size, status.st_mtime_ns, TextFormat())
+    split = FileText(
+        str(path), 0, status.st_size, 0, status.st_size, status.st_mtime_ns, TextFormat()
+    )
     reads = []
 
     def counting_reads(*arguments, **options):
@@ -134,7 +136,7 @@ def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch
     monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
     cache = Runs(tmp_path, split)
     functions = LoadedFunctions(lambda number, line: [(0, (number, int(line)))], as_list, None)
-    assert cache.run(functions) == {0: [(number, number) for number in range(30_000)]}
+    assert cache.run(functions) == {0: [(number, number) for number in range(600)]}
     assert len(cache.entries) > 10
     assert len(reads) == 1
     assert cache.outputs[0].counts.bytes_in == status.st_size

@@ -6,7 +6,6 @@ import re
 import sys
 
 from lib import measure
-
 from map_reduce import Options, ServerInterface, reducers
 
 REQUEST = re.compile(r'(\S+) \S+ \S+ \[([^\]]+)\] "(\S+) (\S+) [^"]*" (\d{3}) (\d+)')

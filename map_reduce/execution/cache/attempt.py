@@ -167,7 +167,9 @@ class CachedAttempt:
             bytes_in=counts.bytes_in,
             spilled_bytes=counts.spilled_bytes,
         )
-        end = None if window.last is None or first + counts.records_in < window.last else window.last
+        end = (
+            None if window.last is None or first + counts.records_in < window.last else window.last
+        )
         self._store(piece, path, first, end, has_sums)
         return end
 

@@ -4,8 +4,8 @@
     │ segments, or pickled ([keys], [values]) ││ msgpack ││ length of the summary │
     └───────────────────────────────────────┘└─────────┘└───────────────────────┘
 
-The summary comes last, so a finished output becomes an entry without being copied. The cache's store
-checks the file's bytes.
+The summary comes last, so a finished output becomes an entry without being copied. The cache's
+store checks the file's bytes.
 """
 
 from __future__ import annotations

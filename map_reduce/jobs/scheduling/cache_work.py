@@ -16,7 +16,9 @@ class StageCache:
         self._label = spec.name
         self._tokens = spec.cache.tokens
         self._starts = (0, *stage.input_ends)
-        self._inputs = {read.input: read for read in spec.cache.inputs if read.stage == stage.number}
+        self._inputs = {
+            read.input: read for read in spec.cache.inputs if read.stage == stage.number
+        }
 
     def work(self, task: MapTask, input_: int) -> CacheWork | None:
         """Return the cache's part of an attempt at a task of this input; None if it has none."""
@@ -32,4 +34,6 @@ class StageCache:
             if (cached.last is None or cached.last > task.first)
             and (task.last is None or cached.first < task.last)
         )
-        return CacheWork(replace(split, ranges=overlapping), self._tokens, self._label, read.combiner)
+        return CacheWork(
+            replace(split, ranges=overlapping), self._tokens, self._label, read.combiner
+        )

@@ -361,7 +361,9 @@ class Slot:
             if isinstance(ended.outcome, Failed):
                 output_path(folder, task.number).unlink(missing_ok=True)
             return None
-        return self._take_file(output_path(folder, task.number), task.delivery(self._launch.scratch))
+        return self._take_file(
+            output_path(folder, task.number), task.delivery(self._launch.scratch)
+        )
 
     def _take_file(self, written: Path, path: Path) -> Path:
         os.replace(written, path)
