@@ -39,8 +39,9 @@ from map_reduce.util.lazy import LazyLogger
 log = LazyLogger(__name__)
 
 FORMAT_VERSION = 1
-DIGESTS_FOLDER = "files"
-"""The folder beside the entries in which clients remember the digests of input files."""
+MEMO_FOLDER, MEMO_FILES = "files", "memo.sqlite*"
+"""Where clients remember the digests of input files. ``MR_CACHE_FOLDER`` can name a folder with
+other things in it, so nothing else is deleted there."""
 
 UNLOCKED_S_MAX = 600.0
 """A writer locks its new file within this time, and before it writes to it."""
@@ -202,8 +203,12 @@ class FolderStore:
         with self._reporting("clear"):
             if label is None:
                 _check_private(self._root)
-                for folder in [*self._root.glob("entries-[0-9]"), self._root / DIGESTS_FOLDER]:
+                for folder in [*self._root.glob("entries-[0-9]")]:
                     _delete_folder(folder)
+                for path in [*(self._root / MEMO_FOLDER).glob(MEMO_FILES)]:
+                    path.unlink(missing_ok=True)
+                with suppress(OSError):  # it has other files
+                    (self._root / MEMO_FOLDER).rmdir()
                 return
             for key, name, usage in self._labelled_entries():
                 if usage.label == short_label(label):

@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from map_reduce.cache.store import CacheListing, ManagedStore, short_label
-from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.formatting import format_size, format_timestamp, printable
-from map_reduce.errors import ConfigError, did_you_mean
+from map_reduce.errors import ConfigError, NoNodeError, did_you_mean
 from map_reduce.server.cache import open_folder_cache
 from map_reduce.server.configs import NodeConfig
+from map_reduce.server.discovery import find_cluster
 
 
 def list_cache(options: argparse.Namespace) -> int:
@@ -51,11 +52,15 @@ def _open_cache(options: argparse.Namespace) -> Iterator[ManagedStore]:
     """Open the cache that a job would use."""
     if options.scripts and options.address is not None:
         raise ConfigError("--scripts and --address both say which cache; use only one of them")
-    if options.scripts or no_cluster_is_named(options.address):
+    if options.scripts or find_cluster(options.address) is None:
         yield open_folder_cache(NodeConfig.from_environment())
-    else:
-        with open_cluster(options.address, options.certs_folder) as session:
-            yield session.ring_cache
+        return
+    try:
+        session = open_cluster(options.address, options.certs_folder)
+    except NoNodeError as error:
+        raise NoNodeError(f"{error}. For the cache of scripts, add --scripts") from error
+    with session:
+        yield session.ring_cache
 
 
 def _format_listing(listing: CacheListing) -> str:
@@ -69,5 +74,7 @@ def _format_listing(listing: CacheListing) -> str:
         for label, entries, size, used_at_s in listing.jobs
     )
     width = max(len(row[0]) for row in rows)
-    lines = [f"{job:<{width}}  {entries:>9}  {size:>8}  {used}" for job, entries, size, used in rows]
+    lines = [
+        f"{job:<{width}}  {entries:>9}  {size:>8}  {used}" for job, entries, size, used in rows
+    ]
     return "\n".join([*lines, summary])

@@ -1,0 +1,181 @@
+"""The cache folder with damage, little room and other processes; and its commands."""
+
+import fcntl
+import json
+import os
+import subprocess
+import sys
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.blocks.disk_space import DiskSpace
+from map_reduce.cache import folder_space
+from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.store import EntryOwner
+from map_reduce.cli import run
+from map_reduce.cli.entry_point import main
+from map_reduce.cli.parser import build_parser
+from map_reduce.errors import ConfigError
+from map_reduce.job import Cache
+from map_reduce.messages.cache import derive_key
+
+A, B = map(derive_key, "ab")
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
+    return tmp_path / "cache"
+
+
+def put(store, folder, key, data=b"data", label="job"):
+    path = folder.parent / "source"
+    path.write_bytes(data)
+    return store.put(key, "n", path, EntryOwner("0" * 64, label))
+
+
+def disk_bytes(folder):
+    return sum(path.stat().st_blocks * 512 for path in (folder / "entries-1/keys").rglob("*"))
+
+
+def test_only_its_user_can_read_it(folder):
+    store = FolderStore(folder, 1)
+    assert store.find([A]) == {}
+    assert not folder.exists()
+    put(store, folder, A)
+    assert {path.stat().st_mode & 0o777 for path in [folder, *folder.rglob("*")]} == {0o700, 0o600}
+
+
+@pytest.mark.parametrize("problem", ["can write to it", "belongs to another user"])
+def test_a_folder_of_others_is_refused_with_one_warning(folder, problem, caplog, monkeypatch):
+    store = FolderStore(folder, 1)
+    put(store, folder, A)
+    [entry] = store.find([A])[A]
+    if "write" in problem:
+        folder.chmod(0o777)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: folder.stat().st_uid + 1)
+    assert store.find([A]) == {}
+    assert store.fetch(entry, folder.parent / "out") is None
+    assert not put(store, folder, B)
+    assert caplog.text.count(problem) == 1
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda b: b[:-1], lambda b: b[:-1] + b"!", lambda b: bytes(len(b)), lambda b: b""]
+)
+def test_a_damaged_entry_is_deleted(folder, damage):
+    store = FolderStore(folder, 1)
+    put(store, folder, A)
+    [entry] = store.find([A])[A]
+    path = folder / "entries-1/keys" / A / "n"
+    path.write_bytes(damage(path.read_bytes()))
+    assert store.fetch(entry, folder.parent / "out") is None
+    assert not path.exists()
+    assert not (folder.parent / "out").exists()
+
+
+def test_leftovers_go_but_running_work_stays(folder):
+    put(FolderStore(folder, 1), folder, A)
+    new = folder / "entries-1/new"
+    for name in ("killed", "running"):
+        (new / name).write_bytes(b"half")
+    with open(new / "running") as running:
+        fcntl.flock(running, fcntl.LOCK_EX)
+        put(FolderStore(folder, 1), folder, B)
+    assert os.listdir(new) == ["running"]
+
+
+def test_tiny_entries_count_as_disk_blocks_and_cause_few_scans(folder, monkeypatch):
+    scans, scan = [], folder_space.stored_keys
+    monkeypatch.setattr(folder_space, "stored_keys", lambda keys: scans.append(1) or scan(keys))
+    store = FolderStore(folder, 1)
+    assert all(put(store, folder, derive_key(number)) for number in range(300))
+    assert disk_bytes(folder) <= 1 << 20
+    assert 1 < len(scans) < 20
+    assert not put(store, folder, A, bytes(2 << 20))
+
+
+def test_it_leaves_room_on_its_disk(folder, caplog):
+    others = [0]
+
+    def measure(_):
+        return DiskSpace(10 << 20, (2 << 20) - others[0] - disk_bytes(folder))
+
+    store = FolderStore(folder, 100, measure)
+    assert put(store, folder, A, bytes(600_000))
+    assert put(store, folder, B, bytes(600_000))
+    assert [*store.find([A, B])] == [B]
+    others[0] = 1 << 20
+    assert not put(store, folder, A)
+    assert not put(store, folder, A)
+    assert caplog.text.count("nearly full") == 1
+
+
+CHURN = """
+import sys
+from pathlib import Path
+from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.store import EntryOwner
+
+store, path, hits = FolderStore(Path(sys.argv[1]), 1), Path(sys.argv[2]), 0
+for number in range(150):
+    key = f"{number % 20:032x}"
+    path.write_bytes(key.encode() * 3000)
+    store.put(key, "n", path, EntryOwner("", ""))
+    for entry in store.find([key]).get(key, ()):
+        if store.fetch(entry, path):
+            assert path.read_bytes() == key.encode() * 3000
+            hits += 1
+assert hits
+"""
+
+
+@pytest.mark.long
+def test_two_processes_store_fetch_and_evict_at_once(folder):
+    commands = [[sys.executable, "-c", CHURN, folder, folder.parent / name] for name in "ab"]
+    with ThreadPoolExecutor(2) as threads:
+        assert [*threads.map(lambda c: subprocess.call(c, timeout=60), commands)] == [0, 0]
+    assert disk_bytes(folder) < 1.5 * (1 << 20)
+
+
+def test_the_commands_list_and_clear_only_the_cache(folder, capsys):
+    assert main(["cache"]) == main(["cache", "clear"]) == 0
+    assert "the cache is empty" in capsys.readouterr().out
+    for key, label in ((A, "pages"), (B, "words")):
+        put(FolderStore(folder, 1), folder, key, label=label)
+    (folder / "files").mkdir()
+    for name in ("memo.sqlite", "mine"):
+        (folder / "files" / name).touch()
+    assert main(["cache", "clear", "page"]) != 0
+    assert "pages" in capsys.readouterr().err
+    assert main(["cache", "clear", "pages"]) == 0
+    capsys.readouterr()
+    assert main(["cache", "--json"]) == 0
+    assert [job["label"] for job in json.loads(capsys.readouterr().out)["jobs"]] == ["words"]
+    assert main(["cache", "clear"]) == 0
+    assert sorted(path.name for path in folder.rglob("*")) == ["files", "mine"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "cache"),
+    [
+        ("", None),
+        ("--cache", Cache()),
+        ("--cache-version 2", Cache(version="2")),
+        ("--depends-on a --depends-on b", Cache(files=["a", "b"])),
+    ],
+)
+def test_flags_of_run(flags, cache):
+    assert run._cache_from_flags(build_parser().parse_args(["run", "x", *flags.split()])) == cache
+
+
+def test_other_engines_refuse_it():
+    with (
+        ProcessPoolExecutor(1) as executor,
+        ServerInterface(executor, quiet=True) as server,
+        pytest.raises(ConfigError, match="needs an embedded node or a ring"),
+    ):
+        _ = server._settled().cache

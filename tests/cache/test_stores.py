@@ -1,0 +1,153 @@
+"""What both stores of the cache promise, and what a ring adds to that."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.cache import ring_index
+from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.store import EntryOwner
+from map_reduce.cli.entry_point import main
+from map_reduce.messages import BlockRef, FindCached, names
+from map_reduce.messages.cache import derive_key
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.testing.cluster import ChaosCluster
+
+A, B, C = map(derive_key, "abc")
+
+
+@pytest.fixture(scope="module")
+def ring():
+    with ChaosCluster(3, keep_data=True, settings={"MR_CACHE_MB_MAX": "4"}) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def shares_a_ring():
+    """Makes the look for leftovers wait for the module's end: ``store`` asks for the ring late."""
+
+
+@pytest.fixture(params=["folder", pytest.param("ring", marks=pytest.mark.long)])
+def store(request, tmp_path):
+    if request.param == "folder":
+        yield FolderStore(tmp_path / "cache", 4)
+    else:
+        with request.getfixturevalue("ring").access() as session:
+            session.cache.clear()
+            yield session.cache
+
+
+@pytest.fixture
+def put(tmp_path):
+    def put(store, key, name, data, label="job"):
+        path = tmp_path / f"{key}-{name}"
+        path.write_bytes(data)
+        is_stored = store.put(key, name, path, EntryOwner(derive_key(label) * 2, label))
+        assert not path.exists()
+        return is_stored
+
+    return put
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(store, *keys):
+        return {
+            (key, entry.name): store.fetch(entry, tmp_path / "fetched" / "entry").read_bytes()
+            for key, entries in store.find(keys).items()
+            for entry in entries
+        }
+
+    return read
+
+
+def until(condition):
+    """Nodes evict at intervals, and send no news of it."""
+    deadline_s = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.05)
+
+
+@pytest.mark.usefixtures("shares_a_ring")
+class TestBothStores:
+    def test_entries_come_back(self, store, put, read):
+        entries = {(A, "0-5"): b"", (A, "x" * 64): b"long name", (B, "all"): b"ab" * 600_000}
+        assert store.find([A]) == {}
+        for (key, name), data in entries.items():
+            assert put(store, key, name, data)
+        assert read(store, A, B, C) == entries
+        many = [*map(derive_key, range(5000)), B]
+        assert [entry.size_bytes for entry in store.find(many)[B]] == [1_200_000]
+
+    def test_an_entry_is_replaced(self, store, put, read):
+        for label in ("one", "two", "one"):
+            assert put(store, A, "n", label.encode(), label)
+            assert [entry.name for entry in store.find([A])[A]] == ["n"]
+            assert read(store, A) == {(A, "n"): label.encode()}
+
+    def test_listing_and_clearing(self, store, put, read, tmp_path):
+        for key, label in ((A, "old"), (B, "é" * 200), (C, "é" * 200)):
+            put(store, key, "n", b"x", label)
+        [gone] = store.find([B])[B]
+        assert {(job.label, job.entries) for job in store.listing().jobs} == {
+            ("old", 1),
+            ("é" * 56, 2),
+        }
+        store.clear("é" * 200)
+        assert [*store.find([A, B, C])] == [A]
+        assert store.fetch(gone, tmp_path / "gone") is None
+        assert not (tmp_path / "gone").exists()
+        store.clear()
+        assert store.listing().jobs == []
+        assert put(store, A, "n", b"a job goes on after that", "old")
+        assert read(store, A, B) == {(A, "n"): b"a job goes on after that"}
+
+    def test_the_least_recently_used_go_first(self, store, put):
+        for key in (A, B):
+            assert put(store, key, "n", bytes(1_500_000), key)
+            time.sleep(0.02)  # the times of files are coarse
+        store.find([A])
+        assert put(store, C, "n", bytes(1_500_000), C)
+        until(lambda: len(store.listing().jobs) == 2)
+        assert {*store.find([A, B, C])} == {A, C}
+
+    def test_threads_store_at_once(self, store, put, read):
+        entries = {(A, str(number)): b"%d" % number for number in range(16)}
+        with ThreadPoolExecutor(4) as threads:
+            assert all(threads.map(lambda place: put(store, *place, entries[place]), entries))
+        assert read(store, A) == entries
+
+
+@pytest.mark.long
+def test_a_ring_keeps_entries_over_deaths_and_restarts(ring, put, read, capsys):
+    with ring.access() as session:
+        session.cache.clear()
+        assert put(session.cache, A, "n", b"kept", "pages")
+    address = ["--address", str(ring.running[0].address)]
+    assert main(["cache", *address]) == 0
+    assert "pages" in capsys.readouterr().out
+    ring.kill(ring.running[-1])
+    with ring.access() as session:
+        assert read(session.cache, A) == {(A, "n"): b"kept"}
+        assert put(session.cache, B, "n", b"later")
+    ring.kill(*ring.running)
+    ring.restart_all()
+    ring.await_whole()
+    with ring.access() as session:
+        assert read(session.cache, A, B) == {(A, "n"): b"kept", (B, "n"): b"later"}
+        assert main(["cache", *address, "clear", "pages"]) == 0
+        assert [*session.cache.find([A, B])] == [B]
+
+
+def test_a_long_answer_comes_in_pages(monkeypatch):
+    monkeypatch.setattr(ring_index, "CACHE_ROWS_MAX", 2)
+    blocks, group = MemoryBlockStore(), names.cache_group(bytes(32))
+    refs = [BlockRef(names.cache_entry(group, A, n, 1), 1, digest_of(b"x")) for n in "abc"]
+    for ref in refs:
+        blocks.adopt_bytes(ref, b"x")
+    index = ring_index.CacheIndex(blocks, {})
+    first, second = (index.find(FindCached((A,), skip), 0.0) for skip in (0, 2))
+    assert ([*first.rows, *second.rows], first.more, second.more) == (refs, True, False)
