@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
     MODULES = {
-        *("base", "blocks", "cache", "history", "identifiers", "jobs", "local_files", "names"),
-        *("nodes", "orders", "records", "requests", "ring", "splits", "stages", "tally"),
-        *("timeline", "timeouts", "work", "cache_blocks"),
+        *("base", "blocks", "cache", "cache_blocks", "entry_names", "history", "identifiers"),
+        *("jobs", "local_files", "names", "nodes", "orders", "records", "requests", "ring"),
+        *("splits", "stages", "tally", "timeline", "timeouts", "work"),
     }
 
     def __getattr__(name: str) -> Any:
