@@ -86,7 +86,7 @@ class FolderStore:
         except (FileNotFoundError, NotADirectoryError):
             return []
         with suppress(OSError):  # a read-only cache still serves
-            os.utime(folder)
+            os.utime(folder, (time.time(),) * 2)  # finer than the file system's own clock
         entries = []
         for name in filter(is_entry_name, names):
             with suppress(FileNotFoundError):  # evicted meanwhile

@@ -1,5 +1,6 @@
 """What both stores of the cache promise, and what a ring adds to that."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -68,7 +69,7 @@ def until(condition):
     deadline_s = time.monotonic() + 30
     while not condition():
         assert time.monotonic() < deadline_s
-        time.sleep(0.05)
+        threading.Event().wait(0.05)
 
 
 @pytest.mark.usefixtures("shares_a_ring")
@@ -108,7 +109,6 @@ class TestBothStores:
     def test_the_least_recently_used_go_first(self, store, put):
         for key in (A, B):
             assert put(store, key, "n", bytes(1_500_000), key)
-            time.sleep(0.02)  # the times of files are coarse
         store.find([A])
         assert put(store, C, "n", bytes(1_500_000), C)
         until(lambda: len(store.listing().jobs) == 2)

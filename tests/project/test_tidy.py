@@ -18,6 +18,7 @@ from map_reduce.cli import logs
 from map_reduce.messages import timeouts
 from map_reduce.messages.base import ClientRequest, Message, NodeRequest, Response
 from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.util.user_folders import CACHE_VARIABLE
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "map_reduce"
@@ -386,7 +387,7 @@ def test_the_documentation_names_no_setting_that_is_not_there():
         setting.metadata["variable"]
         for config in (ClusterConfig, NodeConfig)
         for setting in dataclasses.fields(config)
-    } | {logs.LEVEL_VARIABLE, logs.FORMAT_VARIABLE}
+    } | {logs.LEVEL_VARIABLE, logs.FORMAT_VARIABLE, CACHE_VARIABLE}
     assert set(re.findall(r"\bMR_[A-Z_]*[A-Z]", text)) == variables
 
 
