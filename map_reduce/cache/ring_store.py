@@ -184,6 +184,9 @@ class RingStore:
         parts = [group for pages in answers for page in pages for group in page.rows]
         labels = {part.id: part.label for part in parts if part.label}
         return [
-            (part.id, JobUsage(labels.get(part.id, ""), part.entries, part.size_bytes, part.used_at_s))
+            (
+                part.id,
+                JobUsage(labels.get(part.id, ""), part.entries, part.size_bytes, part.used_at_s),
+            )
             for part in parts
         ], [pages[0].limit_mb for pages in answers]

@@ -212,12 +212,16 @@ def _add_cache(commands: Any) -> None:
     clear = cache.add_subparsers(metavar="ACTION").add_parser(
         "clear", help="delete entries", argument_default=argparse.SUPPRESS
     )
-    clear.add_argument("name", nargs="?", default=None, metavar="NAME", help="only those of jobs with this name")
+    clear.add_argument(
+        "name", nargs="?", default=None, metavar="NAME", help="only those of jobs with this name"
+    )
     clear.set_defaults(command=lambda options: cache_commands.clear_cache(options))
     for command in (cache, clear):
         add_cluster_flags(command)
         command.add_argument(
-            "--scripts", action="store_true", help="the cache of scripts, even if a cluster is known"
+            "--scripts",
+            action="store_true",
+            help="the cache of scripts, even if a cluster is known",
         )
 
 
