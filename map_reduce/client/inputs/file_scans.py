@@ -93,10 +93,10 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
     new: list[int] = []
     with contextlib.closing(_Scanner(files)) as scanner:
         for path, key in zip(files.paths, keys, strict=True):
-            scan = _restore(known[key], path, files) if key in known else None
-            if scan is None:
+            restored = _restore(known[key], path, files) if key in known else None
+            if restored is None:
                 new.append(len(scans))
-            scans.append(scan or scanner.start(path))
+            scans.append(restored or scanner.start(path))
         results = [scan.result() if isinstance(scan, Future) else scan for scan in scans]
     file_memo.remember(
         {
