@@ -156,6 +156,7 @@ def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
 
 
 def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
+    """Yield the items as one chunk, or as several if they are too large for one."""
     data = pickle_items(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
         yield InlineItems(data, len(batch), first_index, keyed)
