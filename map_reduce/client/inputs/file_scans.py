@@ -36,6 +36,7 @@ from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.line_boundaries import THREADS_MAX
 from map_reduce.errors import InputError
 from map_reduce.messages import FileStamp, FileText, Storage
+from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import line_ends
@@ -81,7 +82,6 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.encode
-_decode_scan = msgspec.msgpack.Decoder(FileScan).decode
 
 
 def scan_files(files: FileInput) -> list[FileScan | InputError]:
@@ -123,7 +123,7 @@ def _without_names(scan: FileScan) -> FileScan:
 def _restore(data: bytes, path: str, files: FileInput) -> FileScan | None:
     """Return a remembered scan, unless its file may have changed since."""
     try:
-        scan = _decode_scan(data)
+        scan = msgpack_decoder(FileScan).decode(data)
         if (stored := files.stored.get(path)) is not None:  # its version is a part of the key
             parts = (replace(part, path=stored.path, storage=stored.storage) for part in scan.parts)
             return replace(scan, parts=tuple(parts))
