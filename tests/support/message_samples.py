@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -11,6 +11,9 @@ import msgspec
 def sample(kind: Any) -> Any:
     """Some value of a type that occurs in messages, with every optional part there."""
     plain = {int: 3, str: "ä 1", bytes: b"\x00\xff" * 10, bool: True, float: 0.5, type(None): None}
+    if get_origin(kind) is Annotated:
+        has_pattern = any(meta.pattern for meta in kind.__metadata__)
+        return "0a" * 16 if has_pattern else sample(get_args(kind)[0])
     if kind in plain:
         return plain[kind]
     if get_origin(kind) is Literal:
@@ -24,5 +27,5 @@ def sample(kind: Any) -> Any:
     if get_origin(kind) is dict:
         return {sample(get_args(kind)[0]): sample(get_args(kind)[1])}
     assert issubclass(kind, msgspec.Struct), kind
-    hints = get_type_hints(kind)
+    hints = get_type_hints(kind, include_extras=True)
     return kind(**{name: sample(hints[name]) for name in kind.__struct_fields__})

@@ -14,6 +14,7 @@ import msgspec
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.caching.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.messages import derive_key
+from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.util.lazy import LazyLogger
 
 log = LazyLogger(__name__)
@@ -51,8 +52,8 @@ def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun
         try:
             with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
                 if (path := store.fetch(entry, Path(folder, _NAME))) is not None:
-                    return msgspec.msgpack.decode(path.read_bytes(), type=FeedRun)
-        except (OSError, msgspec.DecodeError) as error:
+                    return msgpack_decoder(FeedRun).decode(path.read_bytes())
+        except (OSError, *NOT_DECODABLE) as error:
             log.info("the last run of %s cannot be read: %s", job_name, error)
     return None
 

@@ -60,6 +60,8 @@ class MappedPiece(NamedTuple):
 
 
 class PieceMapper(Protocol):
+    """Maps some records as an attempt without a cache does."""
+
     def __call__(self, work: MapWork, functions: LoadedFunctions, output: Path) -> MappedPiece:
         """Map the records in the tracker's window. Raises what any attempt does."""
 

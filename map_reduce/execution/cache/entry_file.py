@@ -19,6 +19,7 @@ import msgspec
 
 from map_reduce.execution.shuffle.segments import HEADER, SegmentHeader, read_header
 from map_reduce.execution.shuffle.serialization import load
+from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.tally import Tally
 
@@ -54,8 +55,8 @@ def read_summary(path: Path) -> OutputSummary | None:
             file.seek(-_LENGTH_BYTES, os.SEEK_END)
             length = int.from_bytes(file.read(), "big")
             start = file.seek(-_LENGTH_BYTES - length, os.SEEK_END)
-            summary = msgspec.msgpack.decode(file.read(length), type=OutputSummary)
-    except (OSError, msgspec.DecodeError):
+            summary = msgpack_decoder(OutputSummary).decode(file.read(length))
+    except (OSError, *NOT_DECODABLE):
         return None
     return summary if summary.size_bytes == start else None
 
