@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import dis
+import functools
 import re
 import types
 from collections.abc import Iterator, Sequence
@@ -62,10 +63,13 @@ def read_code(code: types.CodeType) -> CodeFacts:
             added = [(item.opname, item.arg)]
         steps += added
         offsets += [item.offset] * len(added)
-    for entry in getattr(dis.Bytecode(code), "exception_entries", ()):
-        jumps += entry.start, entry.end, entry.target
-        steps.append(("handler", (entry.depth, entry.lasti)))
-    targets = [bisect.bisect_left(offsets, offset) for offset in jumps]
+    number_of = functools.partial(bisect.bisect_left, offsets)
+    handlers = [
+        (number, number_of(entry.target), entry.depth, entry.lasti)
+        for entry in getattr(dis.Bytecode(code), "exception_entries", ())
+        for number in range(number_of(entry.start), number_of(entry.end))
+    ]
+    targets = [*map(number_of, jumps)], handlers
     signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
     names = code.co_name, code.co_varnames, code.co_freevars, code.co_cellvars
     digest = digest_literal((steps, targets, signature, names, code.co_flags & ~_IGNORED_FLAGS))

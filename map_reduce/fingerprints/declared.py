@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -28,7 +29,7 @@ def digest_files(declared: Any) -> dict[str, bytes]:
                 f"Cache(files=…): there is no file {given!r} in {os.getcwd()}. Give a file, a "
                 "folder or a pattern that exists on this machine"
             )
-        base = path if matches == [path] else os.path.dirname(os.path.commonprefix(matches))
+        base = path if matches == [path] else re.split(r"[^/]*[*?[]", path)[0]
         try:
             files = [file for match in matches for file in iter_files(match)]
             contents = [(os.path.relpath(file, base or "."), digest_file(file)) for file in files]

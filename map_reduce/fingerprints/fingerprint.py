@@ -17,6 +17,8 @@ from map_reduce.readers.frames import DataFrameRows
 
 NAMED_PARTS_MAX = 3
 
+_VALUES_PART = "the declared values"
+
 _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
 """How the names of parts begin that often change only because a more specific part has."""
 
@@ -52,9 +54,9 @@ def fingerprint_code(functions: Mapping[str, Any], cache: Cache) -> Fingerprint:
         parts["the version"] = digest_literal(cache.version)
     if cache.values is not None:
         values = Walk()
-        values.add_part("the declared values", cache.values)
+        values.add_part(_VALUES_PART, cache.values)
         value_parts = _complete(values)
-        parts["the declared values"] = _combine(value_parts)
+        parts[_VALUES_PART] = _combine(value_parts)
         parts |= {name: part for name, part in value_parts.items() if UNKNOWN_PART in name}
     return Fingerprint(_combine(parts), parts, walk.list_tokens())
 
@@ -78,7 +80,8 @@ def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> st
     if "the version" in others:
         specific = ["the version"]
     names = specific or edited or others
-    return f"{_enumerate(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
+    verb = "have" if len(names) > 1 or names == [_VALUES_PART] else "has"
+    return f"{_enumerate(names)} {verb} changed" if names else ""
 
 
 def _enumerate(names: Sequence[str]) -> str:

@@ -29,7 +29,7 @@ class _Distribution(NamedTuple):
     version: str
     requires: tuple[str, ...]
     is_released: bool
-    """Otherwise it comes from a folder or a repository, and its code changes without its version."""
+    """Otherwise it is from a folder or a repository, and can change without its version."""
 
 
 def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:

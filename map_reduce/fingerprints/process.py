@@ -34,13 +34,7 @@ _ARGUMENT_READERS = frozenset(("argv", "parse_args", "parse_known_args"))
 def add_patches(walk: Walk) -> None:
     """Add what the script has changed in installed packages."""
     patches = dict(monkeypatches.changed_by_script())
-    for kind in monkeypatches.frame_classes():
-        package = kind.__module__.partition(".")[0]
-        for name in walk.words & vars(kind).keys():
-            value = vars(kind)[name]
-            maker = getattr(value, "_ns", None) or getattr(value, "_accessor", None) or value
-            if str(getattr(maker, "__module__", package)).partition(".")[0] != package:
-                patches[kind.__module__, kind.__name__, name] = value
+    patches.update(monkeypatches.added_frame_methods(walk.words))
     for path in sorted(patches):
         walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
 

@@ -58,5 +58,6 @@ class TokenList:
         names: dict[int, str] = {}
         for module_name, module in sorted(own, key=lambda pair: pair[0] in MAIN_NAMES):
             for name, value in markers.iter_members(module):
-                names.setdefault(id(value), f"{module_name}:{name}")
+                if name.strip("_0123456789"):  # a notebook has its outputs in _ and _7
+                    names.setdefault(id(value), f"{module_name}:{name}")
         return names

@@ -22,7 +22,7 @@ from map_reduce.fingerprints.plain import digest_bytes, digest_plain
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.ownership import is_user_class
+from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
 from map_reduce.pickling.pickler import Pickler
 from map_reduce.pickling.special_types import reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
@@ -32,6 +32,9 @@ BATCH_ENTRIES = 1000
 
 FEW_ENTRIES = 16
 """The entries of a smaller container are digested one by one, so a shared one is read once."""
+
+SORTED_LEVELS = 2
+"""How many levels of sets inside the members of a set decide their order. They can be a circle."""
 
 Place = tuple[str, int]
 """The part in which an object was met first, and its number there."""
@@ -59,13 +62,21 @@ class ValueDigester:
     It looks at ``type(value)`` only, because ``isinstance`` makes lazy objects do their work.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, set_levels: int = SORTED_LEVELS + 1) -> None:
+        self._set_levels = set_levels
         self.part = ""
         """The name of the part that is being digested."""
         self._numbers = itertools.count()
         self._known: dict[int, tuple[Any, bytes, Place | None]] = {}  # keeps the objects alive
-        self._pickler = Pickler(io.BytesIO())
-        self._process_reducers = process_object_reducers()
+        self._open: dict[int, int] = {}  # the objects that are being digested, and their depths
+
+    @functools.cached_property
+    def _pickler(self) -> Pickler:
+        return Pickler(io.BytesIO())
+
+    @functools.cached_property
+    def _process_reducers(self) -> Mapping[type, Callable[[Any], Any]]:
+        return process_object_reducers()
 
     def begin_part(self, name: str) -> None:
         self.part, self._numbers = name, itertools.count()
@@ -87,16 +98,15 @@ class ValueDigester:
             digest = self.digest_all("definition", self.describe_definition(value))
             self._known[id(value)] = value, digest, None
             return digest
+        if id(value) in self._open:
+            return self.digest_all("cycle", (len(self._open) - self._open[id(value)],))
         has_identity = kind.__hash__ is None or kind.__hash__ is object.__hash__
         place = (self.part, next(self._numbers)) if has_identity else None
-        if kind is not tuple:  # the objects inside it can refer to it
-            cycle = place or (self.part, len(self._known))
-            self._known[id(value)] = value, self.digest_all("cycle", cycle), None
+        self._open[id(value)] = len(self._open)
         try:
             digest = self._digest_contents(value, place)
-        except BaseException:
-            self._known.pop(id(value), None)
-            raise
+        finally:
+            del self._open[id(value)]
         self._known[id(value)] = value, digest, place
         return digest
 
@@ -124,7 +134,12 @@ class ValueDigester:
 
     def sort(self, members: Iterable[Any]) -> list[Any]:
         """Return the members of a set in an order that does not depend on their hashes."""
-        return sorted(members, key=lambda member: ValueDigester().digest(member))
+        levels = self._set_levels - 1
+        if levels < 0:
+            return []
+        return sorted(
+            members, key=lambda item: digest_plain(item) or ValueDigester(levels).digest(item)
+        )
 
     def _digest_contents(self, value: Any, place: Place | None) -> bytes:
         kind: Any = type(value)
@@ -173,6 +188,8 @@ class ValueDigester:
             return value.__objclass__, value.__name__
         if kind is types.MethodType and not self._is_module_function(value):
             return value.__func__, value.__self__
+        if kind.__name__ == "StepLabel" and kind.__module__.startswith(THIS_LIBRARY):
+            return kind, value.number, value.follows_batch  # its text has a line number
         if kind is property:
             return kind, value.fget, value.fset, value.fdel
         if kind.__name__ == "_tuplegetter":

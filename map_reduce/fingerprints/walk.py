@@ -6,7 +6,9 @@ So recursion needs no care, and an edit changes only the part that was edited.
 
 from __future__ import annotations
 
+import abc
 import os
+import pickle
 import sys
 import types
 from collections import Counter, deque
@@ -34,7 +36,12 @@ from map_reduce.pickling.ownership import (
     managing_packages,
 )
 from map_reduce.shipping import monkeypatches
-from map_reduce.shipping.bytecode import find_imports, inner_code, names_and_strings_in
+from map_reduce.shipping.bytecode import (
+    ImportStatement,
+    find_imports,
+    inner_code,
+    names_and_strings_in,
+)
 from map_reduce.shipping.process_objects import reseed_generator
 
 ROLE_PART = "the argument "
@@ -66,6 +73,9 @@ _DERIVED_ATTRIBUTES = frozenset(
 )
 """Attributes of classes that are only notes, or that are made from others, often on first use."""
 
+_IMMUTABLE_TYPE = 1 << 8
+"""A flag that only compiled classes have."""
+
 _STRUCT_ATTRIBUTES = ("__struct_fields__", "__struct_encode_fields__")
 
 
@@ -95,6 +105,7 @@ class Walk(ValueDigester):
         self._patches: set[tuple[str, ...]] = set()
         self._shared: list[tuple[str, Place]] = []
         self._docstrings: list[Any] = []
+        self._bases: list[type] = []  # classes whose subclasses have not been added
 
     def add_roles(self, functions: Mapping[str, Any]) -> None:
         """Add the functions of a job."""
@@ -138,6 +149,10 @@ class Walk(ValueDigester):
                 raise
             except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
                 self.add_unknown(name, f"{type(error).__name__}: {str(error)[:100]}")
+            if not self._todo and self._bases and "__subclasses__" in self.words:
+                subclasses = [type.__subclasses__(base) for base in self._bases]
+                self._bases = []
+                self.add_part(self._make_name("__subclasses__()"), subclasses)
 
     def finish(self) -> dict[str, bytes]:
         """Return the digests of all parts, by their names."""
@@ -214,7 +229,10 @@ class Walk(ValueDigester):
             (self.modules if is_user_module(module) else self.packages).add(name)
 
     def _describe_class(self, kind: type) -> Iterator[Any]:
+        self._bases.append(kind)
         yield from (type(kind), kind.__bases__, kind.__name__)
+        if "_abc_impl" in vars(kind):  # the classes that were registered with it
+            yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
         yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
         for name, value in [*vars(kind).items()]:
             if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_"):
@@ -243,7 +261,8 @@ class Walk(ValueDigester):
                 return
         yield from self._describe_annotations(function, namespace)
         self.words |= names_and_strings_in(code)
-        for value in (*cells.values(), *(function.__defaults__ or ())):
+        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
+        for value in (*cells.values(), *defaults):
             self._note_use(value, code)
         for part in inner_code(code):
             yield from self._describe_uses(part, namespace)
@@ -267,7 +286,8 @@ class Walk(ValueDigester):
             if imported is None:
                 self.add_unknown(f"a module that {self.part} imports", "its name is computed")
             else:
-                self.add_import(imported)
+                for name in ImportStatement(0, imported, ()).modules(""):
+                    self.add_import(name)
         if not _NAMESPACE_ATTRIBUTES.isdisjoint(code.co_names):
             self._add_whole(namespace)
             self._add_whole(_namespace_of("__main__"))
@@ -337,6 +357,12 @@ class NameWalk(Walk):
     """Knows the user's functions and classes by their names, and by the values they were made with.
     This tells jobs apart whose code a version stands for."""
 
+    def digest(self, value: Any) -> bytes:
+        try:
+            return super().digest(value)
+        except (TypeError, pickle.PicklingError):  # the version stands for such an object, too
+            return super().digest(type(value))
+
     def identify(self, value: Any, place: Place | None) -> str:
         return self.tokens.find_name(value) or ""
 
@@ -366,14 +392,20 @@ class NameWalk(Walk):
 def is_installed(value: Any) -> bool:
     """Whether a function or class is completely known by its name and the version of a package."""
     if type(value) is not types.FunctionType:
-        is_static = not value.__flags__ & (1 << 9)  # not a heap type: it is written in C
-        is_local = "<locals>" in value.__qualname__ or value.__module__ in ("types", "abc")
-        return is_static or not (is_user_class(value) or (is_local and locate(value) is None))
+        return _is_compiled(value) or not (is_user_class(value) or locate(value) is None)
     owner = owning_module(value.__globals__)
     if owner is None or is_user_module(owner):
         return False
     place = locate(value, value.__qualname__)
     return place is not None and not is_user_module(place[0])
+
+
+def _is_compiled(kind: type) -> bool:
+    return (
+        bool(kind.__flags__ & _IMMUTABLE_TYPE)
+        or getattr(vars(kind).get("__new__"), "__self__", None) is kind
+        or "_cython_3" in str(kind.__module__)  # the types that all modules of Cython share
+    )
 
 
 def read_cells(function: types.FunctionType) -> dict[str, Any]:

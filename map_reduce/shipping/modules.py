@@ -28,7 +28,7 @@ from map_reduce.shipping.bytecode import (
     inner_code,
     names_and_strings_in,
 )
-from map_reduce.shipping.monkeypatches import added_builtins, frame_classes
+from map_reduce.shipping.monkeypatches import added_builtins, added_frame_methods, frame_classes
 
 
 class _ModuleText(NamedTuple):
@@ -89,13 +89,7 @@ class ModuleSources:
             name for code in self._codes for part in inner_code(code) for name in part.co_names
         }
         yield from ((("builtins", name), builtins[name]) for name in names & builtins.keys())
-        for kind in kinds:
-            package = kind.__module__.partition(".")[0]
-            for name in names & vars(kind).keys():
-                value = vars(kind)[name]
-                maker = getattr(value, "_ns", None) or getattr(value, "_accessor", None) or value
-                if str(getattr(maker, "__module__", package)).partition(".")[0] != package:
-                    yield (kind.__module__, kind.__name__, name), value
+        yield from added_frame_methods(names)
 
     def stream_paths(self) -> list[str]:
         """Return the paths of standard streams, such as /dev/stdout, that the code names."""

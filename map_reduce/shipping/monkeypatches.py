@@ -338,6 +338,17 @@ def frame_classes() -> Iterator[type]:
         yield from (kind for name in names if (kind := getattr(loaded, name, None)) is not None)
 
 
+def added_frame_methods(names: set[str]) -> Iterator[tuple[AttributePath, Any]]:
+    """Yield the attributes of these names that others have added to classes of data frames."""
+    for kind in frame_classes():
+        package = kind.__module__.partition(".")[0]
+        for name in names & vars(kind).keys():
+            value = vars(kind)[name]
+            maker = getattr(value, "_ns", None) or getattr(value, "_accessor", None) or value
+            if str(getattr(maker, "__module__", package)).partition(".")[0] != package:
+                yield (kind.__module__, kind.__name__, name), value
+
+
 def replaced_attributes(
     module: types.ModuleType, code: types.CodeType
 ) -> Iterator[tuple[AttributePath, Any]]:

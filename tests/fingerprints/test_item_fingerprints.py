@@ -1,0 +1,65 @@
+"""Which chunks of input have the same fingerprint."""
+
+import datetime
+import decimal
+from collections import OrderedDict
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from map_reduce.fingerprints import fingerprint_items
+from map_reduce.readers.frames import DataFrameRows
+
+FIRST, SECOND = object(), object()
+
+
+def digest(items):
+    return fingerprint_items(items).digest
+
+
+@pytest.mark.parametrize("count", [1, 50])
+def test_items_that_a_function_can_tell_apart_differ(count):
+    items = [
+        *(1, 1.0, True, "1", b"1", bytearray(b"1"), 0.0, -0.0, None, 1j, 10**5000, "\ud800"),
+        *((1,), [1], {1}, frozenset({1}), {1: 2, 3: 4}, {3: 4, 1: 2}, OrderedDict({1: 2, 3: 4})),
+        *(decimal.Decimal("1.0"), decimal.Decimal("1.00"), datetime.date(2020, 1, 1), range(1)),
+        *(np.int64(1), np.zeros(2), np.zeros((1, 2)), np.zeros(2, int), np.array([1], object)),
+        *(np.array(0.0), np.zeros(2, "M8[s]"), np.zeros(0), np.arange(4)[::2], FIRST, SECOND),
+    ]
+    digests = [digest([item] * count) for item in items]
+    assert len({*digests}) == len(items)
+    assert digests == [digest([item] * count) for item in items]
+
+
+@pytest.mark.parametrize("count", [2, 50])
+def test_shared_objects_and_the_order_of_sets_are_ignored(count):
+    row = ["a" * count, {0, 8}]
+    assert digest([row] * count) == digest([["a" * count, {8, 0}] for _ in range(count)])
+
+
+def test_cycles_and_much_sharing_come_to_an_end():
+    def make(last):
+        circle, tower = [*range(20)], [last]
+        circle.append(circle)
+        for _ in range(60):
+            tower = [tower, tower]
+        return [circle, tower] * 10
+
+    assert digest(make(1)) == digest(make(1)) != digest(make(2))
+
+
+def test_markers_without_a_name_never_match():
+    items = [object()]
+    assert digest(items) != digest(items)
+
+
+def test_rows_of_a_frame_count_by_their_own_values():
+    first, other = (DataFrameRows.of(pd.DataFrame({"a": [1, 2, last]})) for last in (3, 4))
+    assert digest(first[:2]) == digest(other[:2])
+    assert digest(first) != digest(other)
+
+
+def test_classes_that_a_package_makes_at_run_time_count_by_their_definitions():
+    first, again, other = ([*pd.DataFrame({name: [1]}).itertuples()] for name in "aab")
+    assert digest(first) == digest(again) != digest(other)
