@@ -32,6 +32,8 @@ class CodeFacts(NamedTuple):
     digest: bytes
     """Of all but the constants."""
     constants: tuple[Any, ...]
+    words: frozenset[str]
+    """The names and the strings that it uses."""
     paths: tuple[tuple[str, ...], ...]
     """The globals that it reads, each with the attributes that it takes at once: ``a.b.c``."""
     imported: tuple[str | None, ...]
@@ -74,7 +76,13 @@ def read_code(code: types.CodeType) -> CodeFacts:
     names = code.co_name, code.co_varnames, code.co_freevars, code.co_cellvars
     digest = digest_literal((steps, targets, signature, names, code.co_flags & ~_IGNORED_FLAGS))
     paths = tuple(dict.fromkeys(_iter_paths(instructions)))
-    return CodeFacts(digest, tuple(constants), paths, tuple(_iter_imported(instructions)))
+    words = {item.argval for item in instructions if item.opcode in dis.hasname}
+    for constant in constants:
+        members = constant if type(constant) in (tuple, frozenset) else (constant,)
+        words.update(text for text in members if type(text) is str)
+    return CodeFacts(
+        digest, tuple(constants), frozenset(words), paths, tuple(_iter_imported(instructions))
+    )
 
 
 def _without_class_notes(instructions: list[dis.Instruction]) -> list[dis.Instruction]:

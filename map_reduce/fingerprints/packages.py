@@ -49,7 +49,7 @@ def _find_paths(top: str) -> list[str]:
         folders, file = [*(spec.submodule_search_locations or ())], spec.origin
     else:
         return []
-    return [path for path in folders or [file] if path and os.path.exists(path)]
+    return [path for path in folders or [file or ""] if os.path.exists(path)]
 
 
 def _describe(path: str) -> object:

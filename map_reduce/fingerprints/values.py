@@ -228,7 +228,7 @@ class ValueDigester:
             reducer = copyreg.dispatch_table.get(kind)
             reduced = value.__reduce_ex__(PROTOCOL) if reducer is None else reducer(value)
         if isinstance(reduced, str):
-            module = pickle.whichmodule(value, reduced)
+            module = pickle.whichmodule(value, reduced)  # type: ignore[attr-defined]
             self.note_name(module, reduced)
             attributes = getattr(value, "__dict__", {})
             is_own = is_user_class(kind) or "__wrapped__" in attributes

@@ -40,7 +40,6 @@ from map_reduce.shipping.bytecode import (
     ImportStatement,
     find_imports,
     inner_code,
-    names_and_strings_in,
 )
 from map_reduce.shipping.process_objects import reseed_generator
 
@@ -150,7 +149,7 @@ class Walk(ValueDigester):
             except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
                 self.add_unknown(name, f"{type(error).__name__}: {str(error)[:100]}")
             if not self._todo and self._bases and "__subclasses__" in self.words:
-                subclasses = [type.__subclasses__(base) for base in self._bases]
+                subclasses: list[Any] = [type.__subclasses__(base) for base in self._bases]
                 self._bases = []
                 self.add_part(self._make_name("__subclasses__()"), subclasses)
 
@@ -260,7 +259,6 @@ class Walk(ValueDigester):
             if not is_user_module(owner):
                 return
         yield from self._describe_annotations(function, namespace)
-        self.words |= names_and_strings_in(code)
         defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         for value in (*cells.values(), *defaults):
             self._note_use(value, code)
@@ -270,6 +268,7 @@ class Walk(ValueDigester):
     def _describe_uses(self, code: types.CodeType, namespace: dict[str, Any]) -> Iterator[Any]:
         """Yield what stands for the globals that the code reads, and add what it imports."""
         facts = read_code(code)
+        self.words |= facts.words
         self._docstrings += [text for text in code.co_consts[:1] if type(text) is str]
         for path in facts.paths:
             if path[0] in namespace:
@@ -293,7 +292,7 @@ class Walk(ValueDigester):
             self._add_whole(_namespace_of("__main__"))
         if {"sys", "modules"} <= {*code.co_names}:
             self._add_whole(namespace)
-            if "__name__" not in code.co_names:
+            if ("__name__",) not in facts.paths:
                 for name in sorted(sys.modules):
                     if is_user_module(sys.modules.get(name)):
                         self.add_import(name)
