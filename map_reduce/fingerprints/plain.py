@@ -40,7 +40,7 @@ class _PlainPickler(pickle.Pickler):
         return NotImplemented
 
 
-class _BoundedFile(io.BytesIO):
+class _PlainPickleFile(io.BytesIO):
     def write(self, data: Any) -> int:
         if self.tell() + memoryview(data).nbytes > PICKLE_BYTES_MAX:
             raise _NotPlain
@@ -69,7 +69,7 @@ def digest_plain(value: Any) -> bytes | None:
     """Return the digest of built-in data; None if it has sets, cycles or other objects, or if it is
     large."""
     try:
-        data = _dump(value, _BoundedFile(), 4)
+        data = _dump(value, _PlainPickleFile(), 4)
         if pickle.EMPTY_SET in data or pickle.FROZENSET in data:  # or just such a byte of a number
             _dump(value, io.BytesIO(), _PROTOCOL_WITHOUT_SETS)
     except (_NotPlain, ValueError, RecursionError):  # the last two are for cycles

@@ -36,7 +36,7 @@ FEW_ENTRIES = 16
 SORTED_LEVELS = 2
 """How many levels of sets inside the members of a set decide their order. They can be a circle."""
 
-Place = tuple[str, int]
+FirstSeen = tuple[str, int]
 """The part in which an object was met first, and its number there."""
 
 _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
@@ -67,7 +67,7 @@ class ValueDigester:
         self.part = ""
         """The name of the part that is being digested."""
         self._numbers = itertools.count()
-        self._known: dict[int, tuple[Any, bytes, Place | None]] = {}  # keeps the objects alive
+        self._known: dict[int, tuple[Any, bytes, FirstSeen | None]] = {}  # keeps the objects alive
         self._open: dict[int, int] = {}  # the objects that are being digested, and their depths
 
     @functools.cached_property
@@ -122,11 +122,11 @@ class ValueDigester:
             return str(value.__module__), value.__qualname__
         return (value.__name__,)
 
-    def identify(self, value: Any, place: Place | None) -> str:
+    def identify(self, value: Any, place: FirstSeen | None) -> str:
         """Return what tells a possible marker from others with the same contents."""
         return ""
 
-    def note_shared(self, value: Any, place: Place) -> None:
+    def note_shared(self, value: Any, place: FirstSeen) -> None:
         """Note that an object was met again whose identity can matter."""
 
     def note_name(self, module: str, name: str) -> None:
@@ -141,7 +141,7 @@ class ValueDigester:
             members, key=lambda item: digest_plain(item) or ValueDigester(levels).digest(item)
         )
 
-    def _digest_contents(self, value: Any, place: Place | None) -> bytes:
+    def _digest_contents(self, value: Any, place: FirstSeen | None) -> bytes:
         kind: Any = type(value)
         if kind is list or kind is tuple:
             return self._digest_sequence(kind.__name__, value)
@@ -171,7 +171,7 @@ class ValueDigester:
             return sorted(members)
         return self.sort(members)
 
-    def _describe_object(self, value: Any, place: Place | None) -> tuple[Any, ...]:
+    def _describe_object(self, value: Any, place: FirstSeen | None) -> tuple[Any, ...]:
         kind: Any = type(value)
         if kind is object:
             installed = reduce_marker(value)

@@ -18,7 +18,7 @@ from typing import Any
 from map_reduce.fingerprints.bytecode import read_code
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
-from map_reduce.fingerprints.values import Place, ValueDigester, without_docstring
+from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.identifiers import DIGEST_BYTES
 from map_reduce.pickling import markers
@@ -102,7 +102,7 @@ class Walk(ValueDigester):
         self._name_counts: Counter[str] = Counter()
         self._variables: dict[tuple[int, str], str] = {}
         self._patches: set[tuple[str, ...]] = set()
-        self._shared: list[tuple[str, Place]] = []
+        self._shared: list[tuple[str, FirstSeen]] = []
         self._docstrings: list[Any] = []
         self._bases: list[type] = []  # classes whose subclasses have not been added
 
@@ -169,7 +169,7 @@ class Walk(ValueDigester):
     def list_tokens(self) -> ObjectTokens:
         return self.tokens.as_tuple()
 
-    def note_shared(self, value: Any, place: Place) -> None:
+    def note_shared(self, value: Any, place: FirstSeen) -> None:
         kind: Any = type(value)
         has_identity = kind is object or (is_user_class(kind) and kind.__hash__ is not None)
         if has_identity or (not self._is_input and kind in (list, dict, set)):
@@ -180,7 +180,7 @@ class Walk(ValueDigester):
         if not is_user_module(sys.modules.get(module)):
             self.packages.add(module)
 
-    def identify(self, value: Any, place: Place | None) -> str:
+    def identify(self, value: Any, place: FirstSeen | None) -> str:
         if not self._is_input:
             self.tokens.add_marker(value, f"{self.part} {place and place[1]}")
             return ""
@@ -362,7 +362,7 @@ class NameWalk(Walk):
         except (TypeError, pickle.PicklingError):  # the version stands for such an object, too
             return super().digest(type(value))
 
-    def identify(self, value: Any, place: Place | None) -> str:
+    def identify(self, value: Any, place: FirstSeen | None) -> str:
         return self.tokens.find_name(value) or ""
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
