@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import dis
+import functools
 import re
 import types
 from collections.abc import Iterator, Sequence
@@ -31,6 +32,8 @@ class CodeFacts(NamedTuple):
     digest: bytes
     """Of all but the constants."""
     constants: tuple[Any, ...]
+    words: frozenset[str]
+    """The names and the strings that it uses."""
     paths: tuple[tuple[str, ...], ...]
     """The globals that it reads, each with the attributes that it takes at once: ``a.b.c``."""
     imported: tuple[str | None, ...]
@@ -62,15 +65,24 @@ def read_code(code: types.CodeType) -> CodeFacts:
             added = [(item.opname, item.arg)]
         steps += added
         offsets += [item.offset] * len(added)
-    for entry in getattr(dis.Bytecode(code), "exception_entries", ()):
-        jumps += entry.start, entry.end, entry.target
-        steps.append(("handler", (entry.depth, entry.lasti)))
-    targets = [bisect.bisect_left(offsets, offset) for offset in jumps]
+    number_of = functools.partial(bisect.bisect_left, offsets)
+    handlers = [
+        (number, number_of(entry.target), entry.depth, entry.lasti)
+        for entry in getattr(dis.Bytecode(code), "exception_entries", ())
+        for number in range(number_of(entry.start), number_of(entry.end))
+    ]
+    targets = [*map(number_of, jumps)], handlers
     signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
     names = code.co_name, code.co_varnames, code.co_freevars, code.co_cellvars
     digest = digest_literal((steps, targets, signature, names, code.co_flags & ~_IGNORED_FLAGS))
     paths = tuple(dict.fromkeys(_iter_paths(instructions)))
-    return CodeFacts(digest, tuple(constants), paths, tuple(_iter_imported(instructions)))
+    words = {item.argval for item in instructions if item.opcode in dis.hasname}
+    for constant in constants:
+        members = constant if type(constant) in (tuple, frozenset) else (constant,)
+        words.update(text for text in members if type(text) is str)
+    return CodeFacts(
+        digest, tuple(constants), frozenset(words), paths, tuple(_iter_imported(instructions))
+    )
 
 
 def _without_class_notes(instructions: list[dis.Instruction]) -> list[dis.Instruction]:
