@@ -5,10 +5,11 @@ name has the rest: digest, size and the block's own name, percent-quoted. A file
 ``….part`` and renamed once it is complete and checked. So a name without that ending is a
 complete block, even after a crash.
 
-**Durability.** When a store is opened, it finds its blocks again. It deletes map outputs,
-which have no digest to check and can be made again. A block counts as stored only once the disk
-has it: file and folder are synchronised (``fsync``) before ``put_piece`` confirms it. In a
-temporary folder, which is deleted with its node, nothing is synchronised.
+**Durability.** When a store is opened, it finds its blocks again. Map outputs have no digest and
+are not synchronised: their users check them (``jobs/executor/restored.py``). Any other block counts
+as stored only once the disk has it: file and folder are synchronised (``fsync``) before
+``put_piece`` confirms it. In a temporary folder, which is deleted with its node, nothing is
+synchronised.
 
 **Damage.** A file whose bytes do not match the digest in its name is moved to the folder
 ``set-aside`` and logged, and is no block any more. Opening the store finds wrong lengths;
@@ -43,6 +44,9 @@ from map_reduce.util.scratch import copy_file, remove
 log = LazyLogger(__name__)
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
+
+START_FREE_BYTES_MIN = 16 << 20
+"""A node that starts needs a little room for its records."""
 
 RESERVATION_S = 60.0
 """If no piece of a block has come for this long, its space is not reserved any more."""
@@ -94,8 +98,15 @@ class DiskBlockStore(BlockStoreBase):
                 if size_bytes == ref.size_bytes:
                     self._refs[ref.name] = ref
                     self._names.add(ref.name)
-                else:
+                elif ref.digest:
                     self._set_aside(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
+                else:
+                    path.unlink()  # a map output that a power cut has left incomplete
+
+    def map_outputs(self) -> list[str]:
+        """Return the names of the blocks without a digest."""
+        with self._lock:
+            return [name for name, ref in self._refs.items() if not ref.digest]
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         # One lock for all: pieces of 1 MiB go to the page cache in a fraction of a millisecond.
@@ -282,15 +293,20 @@ def _deleted_on_failure(part: Path) -> Iterator[None]:
 
 
 def delete_leftovers(folder: Path) -> None:
-    """Delete files that a node can't use after a restart: unfinished ones, and map outputs.
+    """Delete unfinished files, and also map outputs if the disk is too full for a node to start.
 
     Raises:
         OSError: a file cannot be deleted.
     """
-    for path in [*folder.iterdir()] if folder.exists() else []:
-        ref = _parse_file_name(path)
-        if path.name.endswith(PART_SUFFIX) or (ref is not None and not ref.digest):
-            path.unlink()
+    if not folder.exists():
+        return
+    for path in [*folder.glob(f"*{PART_SUFFIX}")]:
+        path.unlink()
+    status = os.statvfs(folder)
+    if status.f_bavail * status.f_frsize < START_FREE_BYTES_MIN:
+        for path in [*folder.iterdir()]:
+            if (ref := _parse_file_name(path)) is not None and not ref.digest:
+                path.unlink()
 
 
 def digest_of_file(path: Path) -> bytes:

@@ -53,8 +53,9 @@ class JobReport(msgspec.Struct, frozen=True):
         stored_bytes: input, functions and results that the cluster stores, each counted once.
         replicated_bytes: the further copies of these.
         tasks: number of map and reduce tasks.
-        attempts, repeated: attempts that the job's last master has begun, and how many of them were
-            not the first of their task.
+        attempts, repeated: attempts that were begun, and how many of them were not the first of
+            their task. With several masters these are lower bounds: attempts can be lost without
+            a trace.
         masters: how many masters the job has had.
         reading_share: the part of the workers' time that was spent in reading the input and making
             records of it; None if it could not be measured.
@@ -122,13 +123,14 @@ class JobReport(msgspec.Struct, frozen=True):
             )
         )
         repeated = f"{self.repeated:,} repeated" if self.repeated else "none repeated"
-        masters = f"; {self.masters} masters, attempts are the last one's"
+        if self.masters > 1:
+            repeated = f"at least {repeated}" if self.repeated else "repeats unknown"
+            repeated += f"; {self.masters} masters"
         return (
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
             f"{self.speed_up:.2f} × one core "
             f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
             f"{sizes}; {self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
-            f"{masters if self.masters > 1 else ''}"
         )
 
 

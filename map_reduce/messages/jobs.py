@@ -51,8 +51,8 @@ class Spread(msgspec.Struct, frozen=True, array_like=True):
 class Figures(msgspec.Struct, frozen=True, array_like=True):
     """Figures of the attempts whose outputs count, from the ledger, so over all masters.
 
-    Only ``attempts`` and ``repeated`` are of the last master: attempts begun, and attempts at tasks
-    that had been begun before.
+    ``attempts`` are all that are known to have begun, and ``repeated`` those at tasks that had been
+    begun before (``jobs/scheduling/attempt_counts.py``).
     """
 
     cpu_s: float = 0.0  # processor time of the worker processes

@@ -50,7 +50,7 @@ def of_job(job_id: str) -> str:
 
 def temporary_prefixes(job_id: str) -> tuple[str, ...]:
     """The prefixes of blocks that are useless once a job has ended."""
-    return (f"{job_id}/input/", f"{job_id}/map/", f"{job_id}/functions")
+    return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions")
 
 
 def job_of(name: str) -> str:
@@ -94,6 +94,11 @@ def input_block(job_id: str, number: int, choice: int = 0) -> str:
 def dataset_block(job_id: str, number: int, choice: int = 0) -> str:
     """A block that outlives the job until it is deleted, because other jobs read it."""
     return _chosen(f"{job_id}/data/{number}", choice)
+
+
+def map_outputs(job_id: str) -> str:
+    """The prefix of a job's map outputs."""
+    return f"{job_id}/map/"
 
 
 def map_output(attempt: AttemptId) -> str:

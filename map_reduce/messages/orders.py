@@ -73,14 +73,42 @@ class AdoptJob(NodeRequest, frozen=True):
     stage: int = 0  # to which all these tasks belong
 
 
+class AttemptsBegun(msgspec.Struct, frozen=True, array_like=True):
+    """The master of ``epoch`` has begun at least ``count`` attempts at a task."""
+
+    phase: str
+    task: int
+    first: int
+    epoch: int
+    count: int
+
+
+class GetRestoredWork(NodeRequest, frozen=True):
+    """What does the node have of a job's stage from before its start? -> RestoredWork"""
+
+    job_id: str
+    stage: int = 0
+
+
+class RestoredWork(Response, frozen=True):
+    """``outputs`` are the names of intact map outputs, without the job's id, and ``begun`` the
+    attempts that the node had accepted. Unless ``is_complete``, more outputs are being checked."""
+
+    outputs: tuple[str, ...] = ()
+    begun: tuple[AttemptsBegun, ...] = ()
+    is_complete: bool = True
+
+
 class JobAdopted(Response, frozen=True):
     """``attempts`` run here, or have ended and are reported again; ``lost`` are the ``outputs``
     that are missing here. ``ends`` has, for each attempt, the record before which it ends, or None
-    for the end of its split; it is empty if all are None."""
+    for the end of its split; it is empty if all are None. ``restored`` is what the node has from
+    before its start."""
 
     attempts: tuple[AttemptId, ...]
     lost: tuple[OutputKey, ...]
     ends: tuple[Count | None, ...] = ()
+    restored: RestoredWork = RestoredWork()
 
 
 class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -23,6 +23,7 @@ from map_reduce.messages import (
     DeleteStageData,
     GetCheck,
     GetJob,
+    GetRestoredWork,
     GetTasks,
     Message,
     OrderAttempts,
@@ -31,6 +32,7 @@ from map_reduce.messages import (
     SubmitJob,
     WatchJobs,
 )
+from map_reduce.messages.timeouts import INQUIRE_S
 from map_reduce.transport.batching import answer_each
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
@@ -76,6 +78,7 @@ class JobHandlers(NamedTuple):
             OrderAttempts: attempts.handle_orders,
             WatchJobs: masters.watched,
             AdoptJob: attempts.adopt,
+            GetRestoredWork: attempts.restored_work,
             DeleteStageData: attempts.delete_stage_data,
             CheckFunctions: attempts.check,
             GetCheck: lambda m: attempts.verdict(m.check_id),
@@ -84,11 +87,14 @@ class JobHandlers(NamedTuple):
     def rounds(self) -> Mapping[str, PeriodicWork]:
         """Return the periodic work for jobs, by name."""
         masters, watcher = self.masters, self.masters.watcher
-        return {
+        rounds = {
             "signs": PeriodicWork(self._housekeeping, lambda: SIGNS_OF_LIFE_INTERVAL_S),
             "watch": PeriodicWork(partial(as_steps, watcher.step), lambda: watcher.pause_s),
             "ticks": PeriodicWork(partial(as_steps, masters.tick), lambda: masters.tick_s),
         }
+        if self.attempts.has_restored_jobs:
+            rounds["restored"] = PeriodicWork(self.attempts.look_after_restored, lambda: INQUIRE_S)
+        return rounds
 
     def _housekeeping(self) -> Steps[None]:
         yield from self.attempts.send_heartbeats()

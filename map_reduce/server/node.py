@@ -93,7 +93,13 @@ from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobHandlers
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
 from map_reduce.server.shared_files import sees_file
 from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
-from map_reduce.server.stores import open_blocks, open_history, open_records, resolve_data_folder
+from map_reduce.server.stores import (
+    open_blocks,
+    open_history,
+    open_records,
+    open_restored_jobs,
+    resolve_data_folder,
+)
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
 from map_reduce.transport import Transport
 from map_reduce.transport.batching import BatchSender
@@ -293,6 +299,7 @@ class Node:
             observers=ExecutorObservers(
                 printed=self.outputs, totals=self._done, on_verdict=self.changes.note
             ),
+            restored=open_restored_jobs(config.data_folder, self._store, self._clock.now_s),
         )
         self._closers.callback(self._attempts.close)
         self._closers.callback(self.blocks.close)

@@ -6,8 +6,10 @@ have no data folder, and do not import what only that needs.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from map_reduce.blocks.disk_store import DiskBlockStore, delete_leftovers
 from map_reduce.blocks.store import BlockStore
@@ -19,6 +21,9 @@ from map_reduce.server.status_file import current_command
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
+
+if TYPE_CHECKING:
+    from map_reduce.jobs.executor.restored import RestoredJobs
 
 
 def resolve_data_folder(config: NodeConfig) -> NodeConfig:
@@ -39,6 +44,22 @@ def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> B
         return DiskBlockStore(config.data_folder, temporary=False, keep_mb=keep_mb)
     disk = DiskBlockStore(scratch.path / "blocks", temporary=True)
     return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
+
+
+def open_restored_jobs(
+    data_folder: Path | None, store: BlockStore, now_s: Callable[[], float]
+) -> RestoredJobs | None:
+    """Find the work on jobs that the data folder has; None if there is no such folder.
+
+    Raises:
+        ConfigError: the folder cannot be used.
+    """
+    if data_folder is None:
+        return None
+    from map_reduce.jobs.executor.restored import DiskAttemptLog, RestoredJobs
+
+    assert isinstance(store, DiskBlockStore)
+    return RestoredJobs(store, store.map_outputs(), DiskAttemptLog(data_folder / "attempts"), now_s)
 
 
 def open_records(data_folder: Path | None) -> RecordStore:

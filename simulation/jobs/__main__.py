@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 
-from map_reduce.testing.simulator.plan import JobPlan, draw_plan
+from map_reduce.testing.simulator.plan import JobPlan, draw_plan, with_restarts
 from simulation import command
 from simulation.command import Case
 from simulation.jobs.mutants import MUTANTS, mutated
@@ -20,7 +20,9 @@ COMMAND = "python -m simulation.jobs"
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return 1 if a seed failed."""
     description = "Run jobs in virtual time under faults. One seed decides everything."
-    flags = command.parser(COMMAND, description, MUTANTS).parse_args(arguments)
+    parser = command.parser(COMMAND, description, MUTANTS)
+    parser.add_argument("--restarts", action="store_true", help="nodes return with their disks")
+    flags = parser.parse_args(arguments)
     return command.run_command(flags, _case, MUTANTS)
 
 
@@ -34,7 +36,10 @@ def _case(seed: int, flags: argparse.Namespace) -> Case[JobPlan]:
         )
 
     mutant = f" --mutant {flags.mutant}" if flags.mutant else ""
-    return Case(f"{COMMAND} --seed {seed}{mutant}", draw_plan(seed, cancels=True), run)
+    replay, plan = f"{COMMAND} --seed {seed}{mutant}", draw_plan(seed, cancels=True)
+    if flags.restarts:
+        return Case(f"{replay} --restarts", with_restarts(plan), run)
+    return Case(replay, plan, run)
 
 
 if __name__ == "__main__":

@@ -254,9 +254,7 @@ def test_a_block_without_a_digest_never_counts_as_damaged(store, tmp_path):
     assert store.read("job/map/0.0", 0, 5)[0] == b"hello"
 
 
-def test_files_of_a_wrong_length_are_set_aside_and_map_outputs_are_not_found_again(
-    tmp_path, caplog
-):
+def test_files_of_a_wrong_length_are_set_aside_or_deleted_if_they_are_map_outputs(tmp_path, caplog):
     folder = tmp_path / "data"
     first = DiskBlockStore(folder, temporary=False)
     for name in ("a", "b"):
@@ -264,6 +262,7 @@ def test_files_of_a_wrong_length_are_set_aside_and_map_outputs_are_not_found_aga
     out = tmp_path / "out"
     out.write_bytes(b"hello")
     first.adopt_file(BlockRef("job/map/0.0", 5, b""), out)
+    first.path_of("job/map/0.0").write_bytes(b"he")
     path = first.path_of("a")
     path.write_bytes(b"cont")
     first.close()

@@ -2,10 +2,12 @@
 
 import pytest
 
-from map_reduce.testing.simulator.plan import draw_plan
+from map_reduce.testing.simulator.plan import JobFault, JobPlan, draw_plan, with_restarts
+from map_reduce.testing.simulator.run import JobRun
 from simulation.jobs.__main__ import main
+from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.mutants import MUTANTS, mutated
-from simulation.jobs.work import carry_out
+from simulation.jobs.work import SyntheticWork, carry_out
 
 FOUND_BY = {
     "reduce-before-the-ledger": 3,
@@ -31,6 +33,28 @@ def test_jobs_are_right_whoever_dies():
     outcomes = [carry_out(draw_plan(seed, cancels=True)) for seed in range(16)]
     assert [outcome.violation for outcome in outcomes] == [None] * 16
     assert sum(outcome.takeovers for outcome in outcomes) >= 3
+
+
+def test_jobs_are_right_if_nodes_return_with_their_disks():
+    outcomes = [carry_out(with_restarts(draw_plan(seed))) for seed in range(8)]
+    assert [outcome.violation for outcome in outcomes] == [None] * 8
+
+
+@pytest.mark.parametrize("heavy", [False, True])
+@pytest.mark.parametrize("down_s", [{0: 1, 1: 1.5, 2: 3}, {2: 1}], ids=["all", "not the master"])
+def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s, heavy):
+    acts = tuple(JobFault(6_000_000, "restart", (n,), int(s * 1e6)) for n, s in down_s.items())
+    plan = JobPlan(1, False, 3, 1, 60, True, 0.0, 0.0, acts, heavy=heavy)
+    run = JobRun(plan, SyntheticWork(), cluster=CheckedCluster)
+    assert run.run().violation is None
+    maps = [each for each in run.cluster.runs if each.attempt.phase == "map"]
+    early = [each for each in maps if each.node in down_s and (each.ended_s or 6) < 5]
+    late = {(each.attempt.task, at) for each in maps if each.began_s > 6 for at in each.records}
+    assert early
+    assert not [each for each in early if late & {(each.attempt.task, at) for at in each.records}]
+    figures = run._ending().figures
+    assert figures.attempts >= len(run.cluster.runs)
+    assert figures.repeated >= len(down_s)
 
 
 def test_a_seed_decides_everything():

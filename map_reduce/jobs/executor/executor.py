@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -42,6 +42,8 @@ from map_reduce.messages import (
     Done,
     Failed,
     Failure,
+    GetRestoredWork,
+    JobAdopted,
     MapOutput,
     MapWork,
     Message,
@@ -51,6 +53,7 @@ from map_reduce.messages import (
     Outcome,
     Queued,
     ReduceOutput,
+    RestoredWork,
     StartAttempt,
     StopAttempt,
     WholeWork,
@@ -62,6 +65,9 @@ from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
+
+if TYPE_CHECKING:
+    from map_reduce.jobs.executor.restored import RestoredJobs
 
 log = LazyLogger(__name__)
 
@@ -101,6 +107,7 @@ class Executor:
     Args:
         driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
         fetching: creates the object that fetches inputs.
+        restored: keeps work over restarts, if the node has a data folder.
     """
 
     def __init__(
@@ -115,12 +122,15 @@ class Executor:
         masters: MasterContact,
         settings: ExecutorSettings,
         observers: ExecutorObservers | None = None,
+        restored: RestoredJobs | None = None,
     ) -> None:
         observers = observers or ExecutorObservers()
         self._me = me
         self._driver = driver
         self._pool = pool
         self._outputs = outputs
+        self._masters = masters
+        self._restored = restored
         self._printed = observers.printed
         self._totals = observers.totals
         self._alone = settings.alone
@@ -157,6 +167,8 @@ class Executor:
             if begin and self._state.is_behind_others(order, self._pool.slots):
                 answer = Queued()
         if begin:
+            if self._restored is not None:
+                self._restored.note_attempt(order.attempt)
             local = self._local_input(order)
             if local is not None:
                 self._submit(order, local)
@@ -174,7 +186,28 @@ class Executor:
             self._driver.start(
                 ThreadGroup.STORERS, as_steps(partial(self._reporter.report_ends, again))
             )
+        if isinstance(answer, JobAdopted):
+            return msgspec.structs.replace(answer, restored=self.restored_work(message))
         return answer
+
+    def restored_work(self, message: GetRestoredWork | AdoptJob) -> RestoredWork:
+        """Return what this node has of a job from before its start."""
+        if self._restored is None:
+            return RestoredWork()
+        return self._restored.describe(message.job_id, message.stage)
+
+    @property
+    def has_restored_jobs(self) -> bool:
+        return self._restored is not None and not self._restored.is_empty
+
+    def look_after_restored(self) -> Steps[None]:
+        """Check the map outputs from before this node's start, and delete those of ended jobs."""
+        if self._restored is not None:
+            yield from self._restored.look_after(self._masters, self._is_served)
+
+    def _is_served(self, job_id: str) -> bool:
+        with self._lock:
+            return job_id in self._state.masters()
 
     def stop(self, order: StopAttempt) -> Answer:
         attempt = order.attempt
@@ -195,6 +228,8 @@ class Executor:
         with self._lock:
             self._state.end_job(job_id)
         self._pool.stop(job_id)
+        if self._restored is not None:
+            self._restored.forget(job_id)
         self._outputs.delete_job(job_id, blocks=blocks)
         self._fetcher.forget_job(job_id)
         self._reporter.invite()

@@ -37,7 +37,7 @@ from map_reduce.jobs.scheduling.stored import (
     shard_labels,
 )
 from map_reduce.jobs.steps import AcquireLock, FetchBlock, Steps, StoreBlock
-from map_reduce.messages import BlockRef, names
+from map_reduce.messages import AttemptsBegun, BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import (
     Lease,
@@ -173,6 +173,7 @@ class Journal:
         maps: list[MapWin] = []
         finals: list[FinalWin] = []
         histories: list[FailureHistory] = []
+        begun: list[AttemptsBegun] = []
         for label in shard_labels(splits, len(cuts or ()), partitions):
             lease = yield from self._change(label, seal_record(self.epoch, self._me))
             self._check(lease)
@@ -180,7 +181,8 @@ class Journal:
             maps += shard.maps
             finals += shard.finals
             histories += shard.troubles
-        return LedgerContents(cuts, tuple(maps), tuple(finals), tuple(histories))
+            begun += shard.begun
+        return LedgerContents(cuts, tuple(maps), tuple(finals), tuple(histories), tuple(begun))
 
     @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:

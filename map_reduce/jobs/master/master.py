@@ -39,7 +39,7 @@ import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
 from map_reduce.jobs.history.entries import build_entry
-from map_reduce.jobs.master.adoption import collect_holdings
+from map_reduce.jobs.master.adoption import RestoredWorkSearch, collect_holdings
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.journal import Fenced, Journal
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
@@ -160,6 +160,7 @@ class JobMaster:
         self._stopped = threading.Event()
         self._thread_id = 0  # the thread that handles an event
         self._orders: Orders | None = None  # once this node is the master
+        self._search: RestoredWorkSearch | None = None  # the same
         self._cleanup = ExitStack()
         self._closing = threading.Event()
         self._lock = threading.Lock()
@@ -425,6 +426,7 @@ class JobMaster:
         self._orders = Orders(
             context.orders, me.address, spec, journal.epoch, context.task_timeout_s, self.put
         )
+        self._search = RestoredWorkSearch(self.job_id, first, self.put)
         self._start_stage(first)
         self._orders.flush()
         context.changes.note(self.job_id)  # last, since clients wake up and want the processor
@@ -569,9 +571,20 @@ class JobMaster:
         if isinstance(event, _Superseded):
             raise Fenced(self.job_id, event.lease)
         self._handle(event)
+        if isinstance(event, NodesKnown | Tick):
+            self._ask_new_nodes(event)
         if self.ended_s is not None or is_last or not self._mailbox:
             self._orders.flush()
         return self.ended_s is None
+
+    def _ask_new_nodes(self, event: NodesKnown | Tick) -> None:
+        """Ask nodes that have joined for map outputs from before a restart."""
+        assert self._search is not None
+        assert self._journal is not None
+        if isinstance(event, NodesKnown):
+            self._search.note_nodes(event)
+        if (steps := self._search.next_round(self._journal.stage)) is not None:
+            self._context.run(ThreadGroup.SENDERS, steps)
 
     def _handle(self, event: Event) -> None:
         with self._lock:

@@ -124,19 +124,20 @@ class CommitBatcher:
         for number in dict.fromkeys(index // size for index in maps):
             mapping = [*ledger.map_tasks(number * size, (number + 1) * size)]
             shard = Shard(
-                maps=tuple(map_wins(ledger, mapping)), troubles=collect_failure_histories(mapping)
+                maps=tuple(map_wins(ledger, mapping)),
+                troubles=collect_failure_histories(mapping),
+                begun=ledger.attempt_counts.to_write(mapping),
             )
             shards.append((map_shard(number), shard))
         for number in dict.fromkeys(index // FINALS_PER_SHARD for index in finals):
             start = number * FINALS_PER_SHARD
             reducing = ledger.finals[start : start + FINALS_PER_SHARD]
-            wins = tuple(final_wins(ledger, reducing))
-            shards.append(
-                (
-                    final_shard(number),
-                    Shard(finals=wins, troubles=collect_failure_histories(reducing)),
-                )
+            shard = Shard(
+                finals=tuple(final_wins(ledger, reducing)),
+                troubles=collect_failure_histories(reducing),
+                begun=ledger.attempt_counts.to_write(reducing),
             )
+            shards.append((final_shard(number), shard))
         self.in_flight = Commit(
             number=self._number,
             shards=tuple(shards),

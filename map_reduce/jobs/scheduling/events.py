@@ -12,7 +12,14 @@ from typing import NamedTuple
 import msgspec
 
 from map_reduce.jobs.scheduling.stored import FailureHistory, FinalWin, MapWin
-from map_reduce.messages import AttemptId, AttemptReport, AttemptsRunning, JobAdopted
+from map_reduce.messages import (
+    AttemptId,
+    AttemptReport,
+    AttemptsBegun,
+    AttemptsRunning,
+    JobAdopted,
+    RestoredWork,
+)
 from map_reduce.messages.identifiers import Member
 
 
@@ -36,6 +43,7 @@ class LedgerContents(NamedTuple):
     maps: tuple[MapWin, ...]
     finals: tuple[FinalWin, ...]
     failure_histories: tuple[FailureHistory, ...] = ()
+    begun: tuple[AttemptsBegun, ...] = ()
 
 
 class TakenOver(msgspec.Struct, frozen=True):
@@ -45,6 +53,14 @@ class TakenOver(msgspec.Struct, frozen=True):
     nodes: tuple[NodeSlots, ...]
     written: LedgerContents
     holdings: Mapping[Member, JobAdopted]
+
+
+class WorkRestored(msgspec.Struct, frozen=True):
+    """A node has told what it has of a stage from before its start."""
+
+    node: Member
+    stage: int
+    work: RestoredWork
 
 
 class Committed(msgspec.Struct, frozen=True):
@@ -90,6 +106,7 @@ class Cancel(msgspec.Struct, frozen=True):
 Event = (
     NodesKnown
     | TakenOver
+    | WorkRestored
     | Committed
     | AttemptTaken
     | AttemptRefused

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from operator import add, sub
 
+from map_reduce.jobs.scheduling.attempt_counts import AttemptCounts
 from map_reduce.jobs.scheduling.partitioning import (
     DIVIDED_CELLS_MAX,
     PARTITIONS_PER_SLOT,
@@ -25,6 +26,7 @@ from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
     FinalTask,
+    LostOutput,
     MapTask,
     ReduceTask,
     StageTasks,
@@ -60,8 +62,9 @@ SIZE_BYTES = 4
 class Ledger:
     """The state of one job's tasks. Empty until :meth:`cut`. Attributes are for reading."""
 
-    def __init__(self, stage: StageTasks = NO_STAGE) -> None:
+    def __init__(self, stage: StageTasks = NO_STAGE, epoch: int = 1) -> None:
         self.stage = stage
+        self.attempt_counts = AttemptCounts(epoch)
         self.partitions = 0
         self.bounds = b""  # the key ranges that are the partitions, for workers
         self.maps: list[MapTask] = []  # the first task of each split; see map_tasks()
@@ -252,7 +255,7 @@ class Ledger:
             task.output = StoredOutput(
                 node, output.name, output.sizes, output.counts, tally, output.kept
             )
-            task.settled = True
+            task.settled, task.lost = True, None
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
             self.maps_missing -= 1
             self.records += output.counts.records_in
@@ -283,7 +286,10 @@ class Ledger:
         """Mark the output of a committed map task as lost, so that the task runs again."""
         output = task.output
         assert output is not None
+        assert task.winner is not None
         task.step(TaskStep.OUTPUT_LOST)
+        tally = self.tally.whole(task.phase, task.place, output.tally)
+        task.lost = LostOutput(task.winner, output, tally)
         task.output = task.winner = None
         self.tally.take_back(task.phase, task.place, output.tally)
         self.records -= output.counts.records_in

@@ -4,6 +4,9 @@ An output is lost with its node, or when a reduce attempt could not fetch or use
 failure does not show which end of a fetch is at fault. So the output is given up, and from the
 second time on the reduce task also goes to another node. If outputs of a node cannot be fetched
 repeatedly, all of its outputs are given up, or else each would cost a reduce attempt.
+
+A lost output counts again if a restarted node has it on its disk before its task is committed anew.
+Each node offers an output only once, since a reduce attempt may have found it useless.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ from map_reduce.jobs.scheduling.job_failures import lost_too_often
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
+from map_reduce.jobs.scheduling.states import TaskState, TaskStep
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState, Task
-from map_reduce.messages import Failure, Source
+from map_reduce.messages import Failure, MapOutput, Source
 from map_reduce.messages.identifiers import Address
 
 FETCHES_FAILED_MAX = 3
@@ -87,3 +91,26 @@ class LossTracker:
                 if self._nodes.get(node.member):
                     task.avoid |= {node.member}
                 yield task
+
+    def found_again(self) -> list[tuple[MapTask, NodeState]]:
+        """Return the tasks whose lost outputs a node has, each with that node."""
+        holders = {
+            name: node for node in self._nodes for name, is_new in node.restored.items() if is_new
+        }
+        return [
+            (task, holders[task.lost.output.name])
+            for task in (self._ledger.map_tasks() if holders else ())
+            if task.lost is not None and task.lost.output.name in holders
+        ]
+
+    def reclaim(self, task: MapTask, node: NodeState, now_s: float) -> None:
+        """Let a task's lost output count again, on this node. The task has no attempts."""
+        assert task.lost is not None
+        winner, lost, tally = task.lost
+        if task.state is TaskState.PENDING:
+            task.step(TaskStep.STARTED)
+        output = MapOutput(lost.name, tuple(lost.sizes()), lost.counts, tally)
+        self._ledger.commit(task, winner, node.member, output)
+        node.outputs[task], node.restored[lost.name] = None, False
+        self._commits.won(task, now_s)
+        self._progress.add(lost.counts)

@@ -2,9 +2,9 @@
 
 Committed tasks stay committed, even if the new master would have chosen other attempts. A committed
 map output is made again if a reduce task still needs it and its node is no longer listed, or the
-node says that it does not have it. Attempts that nodes say they run are in flight, even if they
-have ended meanwhile: their ends are about to be reported. Knowledge from failed attempts is
-restored as far as it was written.
+node says that it does not have it, unless a restarted node has it (``losses.py``). Attempts that
+nodes say they run are in flight, even if they have ended meanwhile: their ends are about to be
+reported. Knowledge from failed attempts is restored as far as it was written.
 
 The division of splits into several tasks is not written itself. It follows from the input records
 of committed tasks and running attempts. All input records between those become one task, which can
@@ -53,10 +53,20 @@ def restore(
         if known is not None:
             known.endings, known.known_bad = history.endings, history.known_bad
             known.avoid = frozenset(ending.node for ending in history.endings)
+    _count_attempts(ledger, event)
     _find_outputs(ledger, nodes, event)
     for committed in (*ledger.map_tasks(), *ledger.finals):
         if committed.winner is not None and not isinstance(committed, ReduceTask):
             progress.add(ledger.counts_of(committed))
+
+
+def _count_attempts(ledger: Ledger, event: TakenOver) -> None:
+    counts, stage = ledger.attempt_counts, ledger.stage.number
+    counts.add(event.written.begun)
+    counts.add_attempts(
+        task.winner for task in (*ledger.map_tasks(), *ledger.finals) if task.winner
+    )
+    counts.add_attempts(id_ for id_, _, _ in _running_attempts(event) if id_.stage == stage)
 
 
 def _find_outputs(ledger: Ledger, nodes: NodeTable, event: TakenOver) -> None:

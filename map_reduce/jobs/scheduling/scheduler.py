@@ -46,7 +46,8 @@ The rules:
 6.  **Lost output.** A map output is lost with its node, or when a reduce attempt could not fetch or
     use it. If a reduce task still needs it, the map task runs again, even in the middle of the
     reduce phase; committed reduce tasks stay committed. If a node's outputs repeatedly cannot be
-    fetched, they all count as lost.
+    fetched, they all count as lost. A lost output counts again if a restarted node finds it on its
+    disk (WorkRestored) before the task has another one.
 7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
     and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
     ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
@@ -60,7 +61,7 @@ The rules:
     process counts for little, so it does not take all other nodes for dead.
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
-maps, the loss of a node (its tasks), and the start of a reduce task (its message names every map
+maps, the loss or return of a node, and the start of a reduce task (its message names every map
 output).
 """
 
@@ -82,6 +83,7 @@ from map_reduce.jobs.scheduling.events import (
     NodesKnown,
     TakenOver,
     Tick,
+    WorkRestored,
 )
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.losses import LossTracker
@@ -131,6 +133,7 @@ from map_reduce.messages import (
     Progress,
     ReduceOutput,
     Rest,
+    RestoredWork,
     RoomAgain,
     Running,
     Source,
@@ -194,7 +197,7 @@ class JobScheduler:
         self.sources_per_event_max = sources_per_event_max
 
         self.phase = JobPhase.WAITING
-        self.ledger = Ledger(stage)
+        self.ledger = Ledger(stage, epoch)
         self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
         self.retry_policy = RetryPolicy(spec.rules, attempts_max, self.ledger, self.nodes)
         self.map_queue = TaskQueue()
@@ -243,6 +246,9 @@ class JobScheduler:
                 self._on_taken_over(event)
             case NodesKnown():
                 self._on_nodes_known(event)
+            case WorkRestored() if event.stage == self.ledger.stage.number:
+                self._note_restored(event.node, event.work)
+                self._reclaim_outputs()
             case AttemptRefused():
                 self._on_refused(event)
             case RoomAgain():
@@ -322,14 +328,34 @@ class JobScheduler:
             restore(self.ledger, self.nodes, self._progress, self.spec, event)
             for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)
+            for member, holding in event.holdings.items():
+                self._note_restored(member, holding.restored)
             self._fill_queues()
+            self._reclaim_outputs()
             self._job_step(JobStep.PLANNED)
             if event.written.cuts:
                 self._job_step(JobStep.ALL_MAPPED)
 
+    def _note_restored(self, member: Member, work: RestoredWork) -> None:
+        self.ledger.attempt_counts.add(work.begun)
+        if (node := self.nodes.get(member)) is not None:
+            for name in work.outputs:
+                node.restored.setdefault(self.spec.job_id + name, True)
+
+    def _reclaim_outputs(self) -> None:
+        """Rule 6. Let lost outputs count again that restarted nodes have."""
+        if self.ending is not None or not (found := self._losses.found_again()):
+            return
+        for task, node in found:
+            for attempt in task.attempts:
+                self._drop(attempt, stop=True)
+            self._losses.reclaim(task, node, self._now_s)
+        self._fill_queues()
+
     def _fill_queues(self) -> None:
-        """Queue all tasks that have to be given out."""
-        self.map_queue = TaskQueue(still_pending(self.ledger.map_tasks()))
+        """Queue all tasks that have to be given out; last those whose outputs may come back."""
+        maps = sorted(self.ledger.map_tasks(), key=lambda task: task.lost is not None)
+        self.map_queue = TaskQueue(still_pending(maps))
         self.final_queue = TaskQueue(still_pending(self.ledger.finals_in_order()))
 
     def _fail(self, failure: Failure, phase: JobPhase = JobPhase.FAILED) -> None:
@@ -583,10 +609,13 @@ class JobScheduler:
 
     def _on_nodes_known(self, event: NodesKnown) -> None:
         slots_before = self.nodes.slots_total
-        for node in self.nodes.update(event.nodes, self._now_s):
+        gone = self.nodes.update(event.nodes, self._now_s)
+        for node in gone:
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)
             self._lose_outputs(node, list(node.outputs))
+        if gone:  # a node can be back at another address before it is missed
+            self._reclaim_outputs()
         if not slots_before and self.nodes.slots_total:
             self._stall_timeout.served(self._now_s)
 
@@ -611,12 +640,13 @@ class JobScheduler:
         self._back_to_pending(attempt.task)
         for node, tasks in self._losses.unusable(sources):
             self._lose_outputs(node, tasks)
+        self._reclaim_outputs()
 
     def _lose_outputs(self, node: NodeState, tasks: Iterable[MapTask]) -> None:
         """Give up these outputs of a node, and make those again that are still needed."""
         for task in self._losses.give_up(node, tasks):
             self._count_loss(task, f"its output on {node.member} is lost")
-            self.map_queue.put_back(task)
+            self.map_queue.add(task)  # last, since its node may come back with the output
 
     def _lose(self, attempt: Attempt, why: str, stop: bool) -> None:
         """Give up an attempt that is lost without its own fault."""

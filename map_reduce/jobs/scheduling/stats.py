@@ -43,7 +43,8 @@ def compute_figures(
     finals = [task.counts for task in done]
     reading = maps if ledger.maps else finals
     counts = [*maps, *finals]
-    tasks: list[Task] = [*ledger.map_tasks(), *ledger.finals]
+    tasks: list[Task] = [*ledger.map_tasks(), *ledger.finals[ledger.replaced :]]
+    attempts, repeated = ledger.attempt_counts.total(tasks)
     reduces = [task for task in ledger.finals[ledger.replaced :] if isinstance(task, ReduceTask)]
     return Figures(
         cpu_s=sum(count.user_s for count in counts),
@@ -57,8 +58,8 @@ def compute_figures(
         stored_bytes=input_figures.stored_bytes + _result_bytes(ledger),
         nodes=len(nodes),
         slots=nodes.slots_total,
-        attempts=sum(task.attempts_begun for task in tasks),
-        repeated=sum(max(0, task.attempts_begun - 1) for task in tasks),
+        attempts=attempts,
+        repeated=repeated,
         partitions=partitions,
         split_bytes=input_figures.split_bytes,
         map_s=_wall(reading),

@@ -21,6 +21,7 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import (
     AttemptId,
+    AttemptsBegun,
     BlockRef,
     Counts,
     Failure,
@@ -140,12 +141,14 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
     """The wins of neighbouring tasks; tasks without a win are missing.
 
     ``troubles`` are the tasks' failure histories, as many as fit into
-    ``FAILURE_HISTORIES_BYTES_MAX``. They save the next master from finding out again.
+    ``FAILURE_HISTORIES_BYTES_MAX``. They save the next master from finding out again. ``begun``
+    counts the attempts at the tasks that the wins do not show.
     """
 
     maps: tuple[MapWin, ...] = ()
     finals: tuple[FinalWin, ...] = ()
     troubles: tuple[FailureHistory, ...] = ()
+    begun: tuple[AttemptsBegun, ...] = ()
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -133,6 +133,7 @@ class MapTask(Task, eq=False, kw_only=True):
     last: int | None = None  # it has the input records first … last - 1; None: to the end
     following: MapTask | None = None
     output: StoredOutput | None = None
+    lost: LostOutput | None = None  # until it is committed again
     settled: bool = False  # it was committed once, and is no longer divided
 
     @property
@@ -252,6 +253,14 @@ class StoredOutput:
         return Source(self.node.address, self.name, self.offsets[first], length)
 
 
+class LostOutput(NamedTuple):
+    """A map output that counted, and can count again if a restarted node finds it on its disk."""
+
+    winner: AttemptId
+    output: StoredOutput
+    tally: Tally  # with its left-out input records
+
+
 class NodeState(msgspec.Struct, eq=False):
     """The scheduler's knowledge of one node."""
 
@@ -262,6 +271,8 @@ class NodeState(msgspec.Struct, eq=False):
     attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # in flight
     # Tasks whose output this node has, in order
     outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)
+    # Names of the map outputs from before its start; False for those that have counted since
+    restored: dict[str, bool] = msgspec.field(default_factory=dict)
     rest_until_s: float = 0.0
     refusals: int = 0  # since it last accepted or ended an attempt
     fetches_failed: int = 0  # how often an output could not be fetched from it

@@ -16,6 +16,7 @@ from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
 from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.reporter import MasterContact
+from map_reduce.jobs.executor.restored import RestoredJobs
 from map_reduce.jobs.executor.shuffle import LostSource
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.context import MasterContext
@@ -41,6 +42,7 @@ from map_reduce.messages import (
     ReduceWork,
     ReportAttempts,
     StartAttempt,
+    names,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.local_files import LocalInput
@@ -89,6 +91,27 @@ class SimulatedFetcher:
     def close(self) -> None: ...
 
 
+class SimulatedDataFolder:
+    """What the jobs of a node keep over a restart: map outputs, and the log of attempts."""
+
+    def __init__(self) -> None:
+        self.store = MemoryBlockStore()
+        self._attempts: list[AttemptId] = []
+
+    def read(self) -> list[AttemptId]:
+        return list(self._attempts)
+
+    def add(self, attempt: AttemptId) -> None:
+        self._attempts.append(attempt)
+
+    def delete(self, job_id: str) -> None:
+        self._attempts = [attempt for attempt in self._attempts if attempt.job_id != job_id]
+
+    def outputs(self) -> list[str]:
+        made = (names.map_output(id_) for id_ in self._attempts if id_.phase == "map")
+        return [name for name in made if self.store.bytes_in_memory(name) is not None]
+
+
 class _Me(NamedTuple):
     """The part of ``Peers`` that masters and attempts read."""
 
@@ -102,6 +125,7 @@ class SimulatedJobService:
     Args:
         nodes: returns the nodes of the ring, as this host sees them.
         blocks: the specifications that this host holds.
+        folder: that of the host's previous life, if any.
     """
 
     def __init__(
@@ -113,13 +137,15 @@ class SimulatedJobService:
         slots: int,
         nodes: Callable[[], tuple[NodeSlots, ...]],
         blocks: SpecificationStore,
+        folder: SimulatedDataFolder | None = None,
     ) -> None:
         assert host.sender is not None, "only a node has jobs"
         self._cluster = cluster
         self._host = host
         self._driver = driver
         self._has_ended = False
-        self._store = MemoryBlockStore()
+        self.folder = folder = folder or SimulatedDataFolder()
+        self._store = folder.store
         me, clock = _Me(host.sender), host.world
         attempts = Executor(
             me=me,
@@ -134,6 +160,7 @@ class SimulatedJobService:
                 is_over=lambda job_id: self._has_ended,
             ),
             settings=ExecutorSettings(attempts_max=8 * slots, give_up_s=JOB_UNKNOWN_S),
+            restored=RestoredJobs(folder.store, folder.outputs(), folder, clock.now_s),
         )
         context = MasterContext(
             me=me,
@@ -202,18 +229,29 @@ class SimulatedJobService:
 
 
 class SimulatedNode(Host):
-    """A node with a replica of records and with jobs. Its ring is not simulated."""
+    """A node with a replica of records and with jobs. Its ring is not simulated.
+
+    Args:
+        before: the node's previous life, whose disk it has.
+    """
 
     def __init__(
-        self, cluster: SimulatedCluster, number: int, slots: int, draws: RandomStream
+        self,
+        cluster: SimulatedCluster,
+        number: int,
+        slots: int,
+        draws: RandomStream,
+        before: SimulatedNode | None = None,
     ) -> None:
-        self.member = Member(cluster.world.addresses[number], 1)
+        incarnation = 1 if before is None else before.member.incarnation + 1
+        self.member: Member = Member(cluster.world.addresses[number], incarnation)
         super().__init__(cluster.world, number, self.member)
         self.replica = Replica(self.member.address, 100 + number)
-        self._acceptor = Acceptor(self.replica)
+        self._acceptor: Acceptor = Acceptor(self.replica) if before is None else before._acceptor
         self.driver = VirtualDriver(self, Proposer(self.member), cluster, draws)
-        self.jobs = SimulatedJobService(
-            cluster, self, self.driver, draws, slots, lambda: cluster.listed(), cluster
+        folder = None if before is None else before.jobs.folder
+        self.jobs: SimulatedJobService = SimulatedJobService(
+            cluster, self, self.driver, draws, slots, lambda: cluster.listed(), cluster, folder
         )
         self.masters = self.jobs.masters
 

@@ -91,7 +91,8 @@ def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
 
 @dataclass(frozen=True)
 class JobFault(PlanEvent):
-    """A fault: crash, vanish (its machine crashes too), pause, cut (off another node) or cancel.
+    """A fault: crash, vanish (its machine crashes too), pause, cut (off another node), cancel, or
+    restart (a crash, after which the node returns with its disk).
 
     With "cancel" the node is asked to cancel the job. Node -1 is the master. With a ``stage``, the
     time counts from the moment when a master first begins to write the end of that stage.
@@ -167,6 +168,17 @@ def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
         draws.chance(0.25),
         draws.chance(0.5),
     )
+
+
+def with_restarts(plan: JobPlan) -> JobPlan:
+    """Return the plan with restarts in place of its deaths: of one node, or of all at once."""
+    draws = RandomStream(plan.seed, "job restarts")
+    acts = [act for act in plan.acts if act.kind not in ("crash", "vanish")]
+    for _ in range(draws.within(1, 2)):
+        at_us = draws.within(20, 500) * CENTISECOND_US
+        for node in range(plan.nodes) if draws.chance(0.5) else [draws.below(plan.nodes)]:
+            acts.append(JobFault(at_us, "restart", (node,), draws.within(10, 300) * CENTISECOND_US))
+    return replace(plan, calm=False, acts=tuple(sorted(acts, key=lambda act: act.at_us)))
 
 
 def spread_over_stages(plan: JobPlan, stages: int) -> JobPlan:

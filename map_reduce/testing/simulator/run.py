@@ -164,10 +164,12 @@ class JobRun:
         node = self._master() if number < 0 else self.nodes[number]
         if node is None or not node.up or self.judged:
             return
-        if act.kind in ("crash", "vanish"):
+        if act.kind in ("crash", "vanish", "restart"):
             node.up, node.vanished = False, act.kind == "vanish"
             self.gone_s[node.number] = world.now_s() + NOTICED_S
             world.after(NOTICED_S, self._notify_masters)
+            if act.kind == "restart":
+                world.at(act.duration_us, None, self._restart, node)
         elif act.kind == "cancel":
             if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
                 self.cancelled_s = world.now_s()
@@ -176,6 +178,15 @@ class JobRun:
         elif others != [node.number]:
             self.network.part(node.number, *others)
             world.at(act.duration_us, None, self.network.join, node.number, *others)
+
+    def _restart(self, before: SimulatedNode) -> None:
+        number = before.number
+        draws = RandomStream(self.plan.seed, f"node {number} after {before.member.incarnation}")
+        node = SimulatedNode(self.cluster, number, self.plan.slots, draws, before)
+        self.nodes[number] = node
+        self.world.place(node)
+        node.masters.watcher.changed(self.cluster.spec.job_id)
+        self._notify_masters()
 
     def _master(self) -> SimulatedNode | None:
         masters = [node for node in self.nodes if node.up and node.jobs.leads]
@@ -189,7 +200,8 @@ class JobRun:
         node.masters.nodes_changed(self.listed())
 
     def _is_over(self) -> bool:
-        return bool(self.cluster.problems) or all(n.jobs.over for n in self.nodes if n.up)
+        knowing = [node.jobs.over for node in self.nodes if node.up]
+        return bool(self.cluster.problems) or (bool(knowing) and all(knowing))
 
     def _violation(self) -> str | None:
         if self.cluster.problems:

@@ -1,0 +1,91 @@
+"""Nodes with data folders are killed, and go on with their jobs from the outputs on their disks."""
+
+import threading
+import time
+from collections import Counter
+
+import pytest
+
+from map_reduce import counter
+from map_reduce.testing import ChaosCluster
+from map_reduce.testing.chaos_records import SETTINGS
+
+pytestmark = pytest.mark.long
+
+WAIT_S = 60
+ITEMS = list(range(120))
+EXPECTED = {key: ITEMS[key::5] for key in range(5)}
+
+
+def eventually(call):
+    deadline_s, pause = time.monotonic() + WAIT_S, threading.Event()
+    while not call():
+        assert time.monotonic() < deadline_s, "it does not happen"
+        pause.wait(0.01)
+
+
+def start_until_reduce(server, folder):
+    """Start a job whose reduce tasks wait for the file "open". Its maps are in the ledger then."""
+
+    def note_call(number, item):
+        time.sleep(0.02)  # so that the input is divided among several tasks
+        counter("mapped").add()
+        with open(folder / "calls", "a") as file:
+            file.write(f"{item}\n")
+        return [(item % 5, item)]
+
+    def wait_for_gate(key, values):
+        (folder / "held").touch()
+        while not (folder / "open").exists():
+            time.sleep(0.01)
+        return list(values)
+
+    job = server.startup(ITEMS, note_call, wait_for_gate)
+    eventually((folder / "held").exists)
+    return job
+
+
+def count_calls(folder):
+    return Counter((folder / "calls").read_text().split())
+
+
+def map_outputs(node):
+    return sorted(node.data_folder.glob("-*map*"))
+
+
+def test_after_a_power_cut_only_damaged_outputs_are_made_again(tmp_path):
+    with (
+        ChaosCluster(1, slots=2, keep_data=True, settings=SETTINGS) as ring,
+        ring.server() as server,
+    ):
+        job, node = start_until_reduce(server, tmp_path), ring.nodes[0]
+        ring.kill(node)
+        before = count_calls(tmp_path)
+        short, zeroed, *intact = map_outputs(node)
+        assert intact
+        short.write_bytes(short.read_bytes()[:-1])
+        zeroed.write_bytes(zeroed.read_bytes()[:-8] + bytes(8))
+        (tmp_path / "open").touch()
+        ring.restart_all()
+        assert job.result(timeout_s=WAIT_S) == EXPECTED
+        again = count_calls(tmp_path) - before
+        assert 0 < again.total() < len(ITEMS)
+        assert job.counters == {"mapped": len(ITEMS)}
+        assert job.report.repeated >= 3, "two map tasks, and a reduce task"
+        assert "at least" in str(job.report)
+        attempts = node.data_folder / "attempts"
+        eventually(lambda: not map_outputs(node) and not [*attempts.iterdir()])
+
+
+def test_a_ring_whose_nodes_return_one_by_one_gives_the_result_and_cleans_up(tmp_path):
+    with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring, ring.server() as server:
+        job = start_until_reduce(server, tmp_path)
+        ring.kill(*ring.nodes)
+        before = count_calls(tmp_path)
+        (tmp_path / "open").touch()
+        ring.restart_all()
+        assert job.result(timeout_s=WAIT_S) == EXPECTED
+        assert (count_calls(tmp_path) - before).total() < len(ITEMS)
+        assert job.counters == {"mapped": len(ITEMS)}
+        assert job.report.repeated >= 1
+        eventually(lambda: not any(map(map_outputs, ring.nodes)))

@@ -1,0 +1,59 @@
+"""What a node keeps of jobs over a restart, and when it deletes that."""
+
+import pytest
+
+from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.jobs.executor.reporter import MasterContact
+from map_reduce.jobs.executor.restored import UNKNOWN_S_MAX, DiskAttemptLog, RestoredJobs
+from map_reduce.jobs.steps import as_steps
+from map_reduce.messages import AttemptId, AttemptsBegun, BlockRef, JobOver, RestoredWork, names
+
+JOB = "a" * 64
+ATTEMPT = AttemptId(JOB, "map", 3, 1, 2, 40)
+
+
+def restart(folder, now_s):
+    store = DiskBlockStore(folder, temporary=False)
+    store.adopt_bytes(BlockRef(names.map_output(ATTEMPT), 0, b""), b"")
+    store.adopt_bytes(BlockRef(f"{JOB}/map/0.1.0", 64, b""), bytes(64))
+    DiskAttemptLog(folder / "attempts").add(ATTEMPT)
+    with open(folder / "attempts" / JOB, "ab") as file:
+        file.write(b'\n["torn\0\0')
+    store = DiskBlockStore(folder, temporary=False)
+    return store, RestoredJobs(
+        store, store.map_outputs(), DiskAttemptLog(folder / "attempts"), now_s
+    )
+
+
+def look_after(jobs, known=None, is_over=False, is_served=False):
+    masters = MasterContact(None, lambda job_id: as_steps(lambda: known), lambda job_id: is_over)
+    assert [*jobs.look_after(masters, lambda job_id: is_served)] == []
+
+
+def test_outputs_are_offered_only_after_their_check(tmp_path):
+    store, jobs = restart(tmp_path, lambda: 0.0)
+    begun = (AttemptsBegun("map", 3, 40, 2, 2),)
+    assert jobs.describe(JOB, 0) == RestoredWork((), begun, is_complete=False)
+    look_after(jobs)
+    assert jobs.describe(JOB, 0) == RestoredWork(("/map/3.2.1.40",), begun)
+    assert jobs.describe(JOB, 1).begun == ()
+    assert store.map_outputs() == [names.map_output(ATTEMPT)]
+
+
+@pytest.mark.parametrize(
+    ("later_s", "answers", "is_deleted"),
+    [
+        (0, {"known": JobOver(JOB)}, True),
+        (0, {"is_over": True}, True),
+        (UNKNOWN_S_MAX, {}, True),
+        (UNKNOWN_S_MAX - 1, {}, False),
+        (UNKNOWN_S_MAX, {"is_served": True}, False),
+    ],
+)
+def test_what_an_ended_or_unknown_job_has_left_is_deleted(tmp_path, later_s, answers, is_deleted):
+    now_s = [0.0]
+    store, jobs = restart(tmp_path, lambda: now_s[0])
+    now_s[0] = later_s
+    look_after(jobs, **answers)
+    assert (not store.map_outputs()) == is_deleted
+    assert (not DiskAttemptLog(tmp_path / "attempts").read()) == is_deleted
