@@ -80,7 +80,7 @@ def test_a_task_that_runs_again_counts_once_and_all_its_attempts_are_counted():
     assert again.attempts == again.repeated + 4 + again.reduce_s.count
 
 
-def test_the_next_master_knows_the_same_but_for_the_attempts():
+def test_the_next_master_knows_the_same():
     cluster = cluster_of(map(items, range(4)), member(1), member(2))
     cluster.take_all()
     for task in (0, 2, 3):
@@ -93,7 +93,7 @@ def test_the_next_master_knows_the_same_but_for_the_attempts():
     assert after.cpu_s == before.cpu_s
     assert after.map_s == before.map_s
     assert after.partition_bytes == before.partition_bytes
-    assert after.attempts < before.attempts
+    assert (after.attempts, after.repeated) == (before.attempts, 0)
 
 
 @pytest.mark.parametrize(("name", "stored"), [("job/input/0", 750), ("another/result/0", 50)])

@@ -44,7 +44,7 @@ def test_jobs_are_right_if_nodes_return_with_their_disks():
 @pytest.mark.parametrize("down_s", [{0: 1, 1: 1.5, 2: 3}, {2: 1}], ids=["all", "not the master"])
 def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s, heavy):
     acts = tuple(JobFault(6_000_000, "restart", (n,), int(s * 1e6)) for n, s in down_s.items())
-    plan = JobPlan(1, False, 3, 1, 60, True, 0.0, 0.0, acts, heavy=heavy)
+    plan = JobPlan(1, False, 3, 1, 9 if heavy else 45, True, 0.0, 0.0, acts, heavy=heavy)
     run = JobRun(plan, SyntheticWork(), cluster=CheckedCluster)
     assert run.run().violation is None
     maps = [each for each in run.cluster.runs if each.attempt.phase == "map"]
