@@ -389,7 +389,7 @@ def test_the_skipped_share_of_keys_is_checked_at_the_end():
 
 
 def test_records_skipped_in_a_lost_output_do_not_count():
-    cluster = cluster_of(rules=TaskRules(True, 3), nodes=(A, B))
+    cluster = cluster_of(1, rules=TaskRules(True, 3), nodes=(A, B))
     end_map(cluster, 0, 2)
     cluster.crash(starts_of(cluster)[0].node)
     cluster.take_all()
