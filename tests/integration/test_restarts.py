@@ -28,7 +28,7 @@ def start_until_reduce(server, folder):
     """Start a job whose reduce tasks wait for the file "open". Its maps are in the ledger then."""
 
     def note_call(number, item):
-        time.sleep(0.02)  # so that the input is divided among several tasks
+        threading.Event().wait(0.02)  # so that the input is divided among several tasks
         counter("mapped").add()
         with open(folder / "calls", "a") as file:
             file.write(f"{item}\n")
@@ -37,7 +37,7 @@ def start_until_reduce(server, folder):
     def wait_for_gate(key, values):
         (folder / "held").touch()
         while not (folder / "open").exists():
-            time.sleep(0.01)
+            threading.Event().wait(0.01)
         return list(values)
 
     job = server.startup(ITEMS, note_call, wait_for_gate)

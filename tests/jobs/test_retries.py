@@ -389,10 +389,12 @@ def test_the_skipped_share_of_keys_is_checked_at_the_end():
 
 
 def test_records_skipped_in_a_lost_output_do_not_count():
-    cluster = cluster_of(1, rules=TaskRules(True, 3), nodes=(A, B))
+    cluster = cluster_of(rules=TaskRules(True, 3), nodes=(A, B))
     end_map(cluster, 0, 2)
     cluster.crash(starts_of(cluster)[0].node)
     cluster.take_all()
+    end_map(cluster, 1, 0)  # a task with a lost output waits behind the others
+    end_map(cluster, 2, 0)
     end_map(cluster, 0, 3)
     assert cluster.ending is None
     assert cluster.scheduler.ledger.tally.records_skipped == 3

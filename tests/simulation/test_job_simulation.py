@@ -19,7 +19,7 @@ FOUND_BY = {
     "a-useless-output-is-made-as-before": 81,
     "only-the-first-of-a-batch-goes": 1,
     "attempts-of-no-epoch": 21,
-    "old-masters-write": 28,
+    "old-masters-write": 592,
     "the-ledger-is-not-read": 246,
     "a-cancel-is-not-passed-on": 4,
 }

@@ -53,7 +53,8 @@ class AttemptCounts:
 
     def to_write(self, tasks: Iterable[Task]) -> tuple[AttemptsBegun, ...]:
         """Return the counts for the shard of these tasks, without those that its wins imply."""
-        counts, implied = [], set()
+        counts: list[AttemptsBegun] = []
+        implied = set()
         for task in tasks:
             counts += self._counts_of(task)
             if (id_ := task.winner) is not None:
