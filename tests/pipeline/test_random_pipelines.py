@@ -14,7 +14,7 @@ from map_reduce import Options, ServerInterface
 from map_reduce.jobs.scheduling import stages
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.simulator import pool
-from map_reduce.testing.simulator.plan import JobFault, draw_plan
+from map_reduce.testing.simulator.plan import JobFault, draw_plan, with_restarts
 from simulation.jobs.mutants import STAGE_MUTANTS, mutated
 
 WAIT_S = 60
@@ -106,6 +106,13 @@ def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
+
+
+@seeds(3, 30)
+def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds):
+    for seed in seeds:
+        verdict, _ = simulate_case(draw_case(server, seed, SMALL), with_restarts(draw_plan(seed)))
+        assert verdict.violation is None, f"seed {seed}"
 
 
 def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server, monkeypatch):

@@ -108,6 +108,7 @@ class JobRun:
         self.cancelled_s: float | None = None  # when a node agreed to cancel the job
         self.scheduled: list[JobFault] = []  # with their times since the start
         self._stage = 1  # the first one whose end no master has begun to write
+        self._restarting = 0  # nodes that are down and will return
         self.judged = False  # after this there are no more faults
         members = tuple(node.replica for node in self.nodes[:5])
         self.cluster.birth = birth = Birth(b"about", b"nonce", members)
@@ -169,6 +170,7 @@ class JobRun:
             self.gone_s[node.number] = world.now_s() + NOTICED_S
             world.after(NOTICED_S, self._notify_masters)
             if act.kind == "restart":
+                self._restarting += 1
                 world.at(act.duration_us, None, self._restart, node)
         elif act.kind == "cancel":
             if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
@@ -180,6 +182,7 @@ class JobRun:
             world.at(act.duration_us, None, self.network.join, node.number, *others)
 
     def _restart(self, before: SimulatedNode) -> None:
+        self._restarting -= 1
         number = before.number
         draws = RandomStream(self.plan.seed, f"node {number} after {before.member.incarnation}")
         node = SimulatedNode(self.cluster, number, self.plan.slots, draws, before)
@@ -200,8 +203,8 @@ class JobRun:
         node.masters.nodes_changed(self.listed())
 
     def _is_over(self) -> bool:
-        knowing = [node.jobs.over for node in self.nodes if node.up]
-        return bool(self.cluster.problems) or (bool(knowing) and all(knowing))
+        all_know = not self._restarting and all(n.jobs.over for n in self.nodes if n.up)
+        return bool(self.cluster.problems) or all_know
 
     def _violation(self) -> str | None:
         if self.cluster.problems:
