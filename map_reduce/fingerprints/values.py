@@ -22,7 +22,7 @@ from map_reduce.fingerprints.plain import digest_bytes, digest_plain
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.ownership import is_user_class
+from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
 from map_reduce.pickling.pickler import Pickler
 from map_reduce.pickling.special_types import reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
@@ -33,7 +33,10 @@ BATCH_ENTRIES = 1000
 FEW_ENTRIES = 16
 """The entries of a smaller container are digested one by one, so a shared one is read once."""
 
-Place = tuple[str, int]
+SORTED_LEVELS = 2
+"""How many levels of sets inside the members of a set decide their order. They can be a circle."""
+
+FirstSeen = tuple[str, int]
 """The part in which an object was met first, and its number there."""
 
 _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
@@ -59,13 +62,21 @@ class ValueDigester:
     It looks at ``type(value)`` only, because ``isinstance`` makes lazy objects do their work.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, set_levels: int = SORTED_LEVELS + 1) -> None:
+        self._set_levels = set_levels
         self.part = ""
         """The name of the part that is being digested."""
         self._numbers = itertools.count()
-        self._known: dict[int, tuple[Any, bytes, Place | None]] = {}  # keeps the objects alive
-        self._pickler = Pickler(io.BytesIO())
-        self._process_reducers = process_object_reducers()
+        self._known: dict[int, tuple[Any, bytes, FirstSeen | None]] = {}  # keeps the objects alive
+        self._open: dict[int, int] = {}  # the objects that are being digested, and their depths
+
+    @functools.cached_property
+    def _pickler(self) -> Pickler:
+        return Pickler(io.BytesIO())
+
+    @functools.cached_property
+    def _process_reducers(self) -> Mapping[type, Callable[[Any], Any]]:
+        return process_object_reducers()
 
     def begin_part(self, name: str) -> None:
         self.part, self._numbers = name, itertools.count()
@@ -87,16 +98,15 @@ class ValueDigester:
             digest = self.digest_all("definition", self.describe_definition(value))
             self._known[id(value)] = value, digest, None
             return digest
+        if id(value) in self._open:
+            return self.digest_all("cycle", (len(self._open) - self._open[id(value)],))
         has_identity = kind.__hash__ is None or kind.__hash__ is object.__hash__
         place = (self.part, next(self._numbers)) if has_identity else None
-        if kind is not tuple:  # the objects inside it can refer to it
-            cycle = place or (self.part, len(self._known))
-            self._known[id(value)] = value, self.digest_all("cycle", cycle), None
+        self._open[id(value)] = len(self._open)
         try:
             digest = self._digest_contents(value, place)
-        except BaseException:
-            self._known.pop(id(value), None)
-            raise
+        finally:
+            del self._open[id(value)]
         self._known[id(value)] = value, digest, place
         return digest
 
@@ -112,11 +122,11 @@ class ValueDigester:
             return str(value.__module__), value.__qualname__
         return (value.__name__,)
 
-    def identify(self, value: Any, place: Place | None) -> str:
+    def identify(self, value: Any, place: FirstSeen | None) -> str:
         """Return what tells a possible marker from others with the same contents."""
         return ""
 
-    def note_shared(self, value: Any, place: Place) -> None:
+    def note_shared(self, value: Any, place: FirstSeen) -> None:
         """Note that an object was met again whose identity can matter."""
 
     def note_name(self, module: str, name: str) -> None:
@@ -124,9 +134,14 @@ class ValueDigester:
 
     def sort(self, members: Iterable[Any]) -> list[Any]:
         """Return the members of a set in an order that does not depend on their hashes."""
-        return sorted(members, key=lambda member: ValueDigester().digest(member))
+        levels = self._set_levels - 1
+        if levels < 0:
+            return []
+        return sorted(
+            members, key=lambda item: digest_plain(item) or ValueDigester(levels).digest(item)
+        )
 
-    def _digest_contents(self, value: Any, place: Place | None) -> bytes:
+    def _digest_contents(self, value: Any, place: FirstSeen | None) -> bytes:
         kind: Any = type(value)
         if kind is list or kind is tuple:
             return self._digest_sequence(kind.__name__, value)
@@ -156,7 +171,7 @@ class ValueDigester:
             return sorted(members)
         return self.sort(members)
 
-    def _describe_object(self, value: Any, place: Place | None) -> tuple[Any, ...]:
+    def _describe_object(self, value: Any, place: FirstSeen | None) -> tuple[Any, ...]:
         kind: Any = type(value)
         if kind is object:
             installed = reduce_marker(value)
@@ -173,6 +188,8 @@ class ValueDigester:
             return value.__objclass__, value.__name__
         if kind is types.MethodType and not self._is_module_function(value):
             return value.__func__, value.__self__
+        if kind.__name__ == "StepLabel" and kind.__module__.startswith(THIS_LIBRARY):
+            return kind, value.number, value.follows_batch  # its text has a line number
         if kind is property:
             return kind, value.fget, value.fset, value.fdel
         if kind.__name__ == "_tuplegetter":
@@ -211,7 +228,7 @@ class ValueDigester:
             reducer = copyreg.dispatch_table.get(kind)
             reduced = value.__reduce_ex__(PROTOCOL) if reducer is None else reducer(value)
         if isinstance(reduced, str):
-            module = pickle.whichmodule(value, reduced)
+            module = pickle.whichmodule(value, reduced)  # type: ignore[attr-defined]
             self.note_name(module, reduced)
             attributes = getattr(value, "__dict__", {})
             is_own = is_user_class(kind) or "__wrapped__" in attributes

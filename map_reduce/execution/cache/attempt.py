@@ -60,6 +60,8 @@ class MappedPiece(NamedTuple):
 
 
 class PieceMapper(Protocol):
+    """Maps some records as an attempt without a cache does."""
+
     def __call__(self, work: MapWork, functions: LoadedFunctions, output: Path) -> MappedPiece:
         """Map the records in the tracker's window. Raises what any attempt does."""
 
@@ -167,7 +169,9 @@ class CachedAttempt:
             bytes_in=counts.bytes_in,
             spilled_bytes=counts.spilled_bytes,
         )
-        end = None if window.last is None or first + counts.records_in < window.last else window.last
+        end = (
+            None if window.last is None or first + counts.records_in < window.last else window.last
+        )
         self._store(piece, path, first, end, has_sums)
         return end
 
