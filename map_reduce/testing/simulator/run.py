@@ -108,6 +108,7 @@ class JobRun:
         self.cancelled_s: float | None = None  # when a node agreed to cancel the job
         self.scheduled: list[JobFault] = []  # with their times since the start
         self._stage = 1  # the first one whose end no master has begun to write
+        self._restarting = 0  # nodes that are down and will return
         self.judged = False  # after this there are no more faults
         members = tuple(node.replica for node in self.nodes[:5])
         self.cluster.birth = birth = Birth(b"about", b"nonce", members)
@@ -164,10 +165,13 @@ class JobRun:
         node = self._master() if number < 0 else self.nodes[number]
         if node is None or not node.up or self.judged:
             return
-        if act.kind in ("crash", "vanish"):
+        if act.kind in ("crash", "vanish", "restart"):
             node.up, node.vanished = False, act.kind == "vanish"
             self.gone_s[node.number] = world.now_s() + NOTICED_S
             world.after(NOTICED_S, self._notify_masters)
+            if act.kind == "restart":
+                self._restarting += 1
+                world.at(act.duration_us, None, self._restart, node)
         elif act.kind == "cancel":
             if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
                 self.cancelled_s = world.now_s()
@@ -176,6 +180,16 @@ class JobRun:
         elif others != [node.number]:
             self.network.part(node.number, *others)
             world.at(act.duration_us, None, self.network.join, node.number, *others)
+
+    def _restart(self, before: SimulatedNode) -> None:
+        self._restarting -= 1
+        number = before.number
+        draws = RandomStream(self.plan.seed, f"node {number} after {before.member.incarnation}")
+        node = SimulatedNode(self.cluster, number, self.plan.slots, draws, before)
+        self.nodes[number] = node
+        self.world.place(node)
+        node.masters.watcher.changed(self.cluster.spec.job_id)
+        self._notify_masters()
 
     def _master(self) -> SimulatedNode | None:
         masters = [node for node in self.nodes if node.up and node.jobs.leads]
@@ -189,7 +203,8 @@ class JobRun:
         node.masters.nodes_changed(self.listed())
 
     def _is_over(self) -> bool:
-        return bool(self.cluster.problems) or all(n.jobs.over for n in self.nodes if n.up)
+        all_know = not self._restarting and all(n.jobs.over for n in self.nodes if n.up)
+        return bool(self.cluster.problems) or all_know
 
     def _violation(self) -> str | None:
         if self.cluster.problems:
