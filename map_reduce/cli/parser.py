@@ -197,7 +197,6 @@ def _add_cache_flags(run: argparse.ArgumentParser) -> None:
     add(
         "--depends-on",
         action="append",
-        default=[],
         metavar="FILE",
         help="use the cache, and map again if this file changes; can be repeated",
     )

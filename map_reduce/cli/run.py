@@ -99,5 +99,5 @@ def run_job(options: argparse.Namespace) -> int:
 
 def _cache_from_flags(options: argparse.Namespace) -> Cache | None:
     if options.cache or options.depends_on or options.cache_version is not None:
-        return Cache(files=options.depends_on, version=options.cache_version)
+        return Cache(files=options.depends_on or (), version=options.cache_version)
     return None
