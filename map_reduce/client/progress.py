@@ -29,6 +29,7 @@ class StageInfo(msgspec.Struct, frozen=True):
         records: the records that it has read, from sources and from earlier stages.
         items: the items that it has written; 0 until it is done.
         shuffled_bytes: sent from its map tasks to its reduce tasks; 0 until it has ended.
+        is_reused: whether it is done without having run, because it was in the cache.
     """
 
     number: int
@@ -42,6 +43,7 @@ class StageInfo(msgspec.Struct, frozen=True):
     items: int
     shuffled_bytes: int
     elapsed_s: float
+    is_reused: bool = False
 
     @property
     def remaining_s(self) -> float | None:
@@ -65,6 +67,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             items=stage.items,
             shuffled_bytes=stage.shuffled_bytes,
             elapsed_s=stage.elapsed_s,
+            is_reused=stage.is_reused,
         )
         for number, stage in enumerate(progress.stages, 1)
     )

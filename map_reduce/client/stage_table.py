@@ -18,9 +18,10 @@ def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
     has_run = stage.state not in ("waiting", "skipped", NOT_RUN)
     is_done = stage.state == "done"
     tasks = f"{stage.tasks_done:,}" + ("" if is_done else f" of {stage.tasks_total:,}")
+    state = "broadcast" if stage.is_broadcast and is_done else stage.state
     return (
         str(stage.number),
-        "broadcast" if stage.is_broadcast and is_done else stage.state,
+        "reused" if stage.is_reused else state,
         tasks if has_run else "",
         f"{stage.records:,}" if has_run else "",
         f"{stage.items:,}" if is_done else "",

@@ -10,6 +10,8 @@ import msgspec
 from map_reduce.messages.base import Count
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.splits import BlockRef
+from map_reduce.messages.stages import StageProgress
+from map_reduce.messages.tally import Tally
 
 CacheKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 """The digest of everything that decides some work's output. Its entries are stored under it."""
@@ -82,6 +84,50 @@ class CachedInput(msgspec.Struct, frozen=True, array_like=True):
     salt: str = ""
 
 
+class StoredStage(msgspec.Struct, frozen=True, array_like=True):
+    """Describes a stage of a pipeline that has ended. Unlike its end, it is about no other stage.
+
+    Attributes:
+        edition: identifies the run of the stage, since two runs divide their output differently.
+            It is the key of the entries with that output.
+        place: that of its :class:`CachedStage`.
+        counts: the number of items in each split of its output.
+        has_sample: whether there is a sample of its keys.
+        records, input_bytes: what it has read from sources.
+    """
+
+    edition: CacheKey
+    place: str
+    counts: tuple[Count, ...]
+    has_sample: bool
+    summary: StageProgress
+    tally: Tally
+    records: Count
+    input_bytes: Count
+    tokens: ObjectTokens
+
+
+class CachedStage(msgspec.Struct, frozen=True, array_like=True):
+    """A stage that is stored in the cache when it ends or, if it is ``stored``, does not run.
+
+    Attributes:
+        place: a digest of what else its bad records depend on, such as the lines of its steps.
+        keeps_output: False if the output is not worth storing, unless it is broadcast.
+        stamps: its files, which must be unchanged when it is stored.
+        blocks, sample: the output of the stored stage, if a stage that runs needs it.
+    """
+
+    number: Count
+    key: CacheKey
+    edition: CacheKey
+    place: str = ""
+    keeps_output: bool = True
+    stamps: tuple[ContentStamp, ...] = ()
+    stored: StoredStage | None = None
+    blocks: tuple[BlockRef, ...] = ()
+    sample: BlockRef | None = None
+
+
 class CachePlan(msgspec.Struct, frozen=True, array_like=True):
     """How a job uses the cache. ``summary`` tells people what is reused, and why the rest is
     not."""
@@ -89,6 +135,7 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
     inputs: tuple[CachedInput, ...]
     tokens: ObjectTokens = ()
     summary: str = ""
+    stages: tuple[CachedStage, ...] = ()
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):

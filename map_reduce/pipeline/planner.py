@@ -243,6 +243,20 @@ class _Planner:
         )
 
 
+def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
+    """Let a plan that ends with steps on groups end with a stage that only passes their items on.
+
+    The cache keeps neither a last stage nor the work of single reduce tasks, so without this the
+    steps would run every time.
+    """
+    stages = planned.stages
+    output = stages[-1].output
+    if not (isinstance(output, plan.CollectGroups) and output.operations):
+        return planned
+    last = PlannedStage("results", (Feed(StageInput(len(stages))),), plan.StoreItems())
+    return PipelinePlan((*stages, last)) if len(stages) < STAGES_MAX else planned
+
+
 def _side_to_broadcast(step: steps.JoinStep) -> int | None:
     """Return the side of a join that is broadcast if it is small: 0 is the left, 1 the right.
 

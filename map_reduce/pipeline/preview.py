@@ -39,6 +39,7 @@ def take_first(runner: PipelineRunner, planned: Planned, options: Options, count
     stage, *later = planned.plan.stages
     if later or not isinstance(stage.output, StoreItems):
         return _first_items(runner.start(planned, options), count)
+    options = replace(options, cache=False)  # its tasks end early
     if options.skip is not None and options.skip.share is not None:
         options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
     items: list[Any] = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -12,8 +12,10 @@ from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, send_end_job
 from map_reduce.messages import DeleteStageData, EndJob, Order, PastJob
+from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import AnswerCallback
@@ -43,6 +45,17 @@ class OrderPost(Protocol):
     def close(self) -> None: ...
 
 
+class EndedStage(NamedTuple):
+    """A stage for the cache. ``is_wanted`` says whether its job still waits for it to be stored."""
+
+    job_id: str
+    job_name: str
+    cached: CachedStage
+    stored: StoredStage
+    end: StageEnd
+    is_wanted: Callable[[], bool]
+
+
 class MasterContext(msgspec.Struct, frozen=True):
     """The settings and collaborators that the masters of one node share.
 
@@ -64,6 +77,7 @@ class MasterContext(msgspec.Struct, frozen=True):
         final_value: returns the value of an ended job's record if this node has it, or None.
         ended: called with the last phase of each job whose master is here.
         has_free_slot: whether this node could begin a task now.
+        store_stage: stores a stage of a pipeline in the cache. It can take long.
     """
 
     me: LocalPeer
@@ -84,6 +98,7 @@ class MasterContext(msgspec.Struct, frozen=True):
     final_value: Callable[[str], bytes | None] = lambda job_id: None
     ended: Callable[[str], object] = lambda phase: None
     has_free_slot: Callable[[], bool] = lambda: False
+    store_stage: Callable[[EndedStage], None] = lambda stage: None
 
     def run(self, crew: ThreadGroup, steps: Steps[None]) -> None:
         """Run these steps in threads of the group, or at once if the node is alone."""

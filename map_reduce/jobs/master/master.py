@@ -13,7 +13,8 @@ They wait in the job's queue (``mailbox.py``).
         Fenced ◀── a write is refused ───┘ └──▶ the end is written: notify all nodes
 
 A pipeline has one scheduler for each stage (``scheduling/stages.py``). When the end of a stage is
-written, the master goes on with the scheduler of the next one.
+written, the master goes on with the scheduler of the next one. If the job has a cache, another
+thread stores the stage there first.
 
 The node's masters share a pool of threads. One thread at a time handles a job's events, in order; a
 job without events has no thread. On a node that is alone (``MasterContext.alone``), the thread that
@@ -33,14 +34,14 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
 from map_reduce.jobs.history.entries import build_entry
 from map_reduce.jobs.master.adoption import collect_holdings
-from map_reduce.jobs.master.context import MasterContext
+from map_reduce.jobs.master.context import EndedStage, MasterContext
 from map_reduce.jobs.master.journal import Fenced, Journal
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
 from map_reduce.jobs.master.orders import Orders
@@ -130,7 +131,13 @@ class _Shutdown:
     """Put in the queue to end the master."""
 
 
-_Mail = Event | _Superseded | _Shutdown
+class _StageStored(NamedTuple):
+    """Put in the queue when the cache has a stage, or cannot have it."""
+
+    end: StageEnd
+
+
+_Mail = Event | _Superseded | _Shutdown | _StageStored
 
 
 class JobMaster:
@@ -198,7 +205,7 @@ class JobMaster:
             return NoJob(self.job_id)
         return Done() if self.put(report) else Busy()
 
-    def _put_and_work(self, event: Event) -> Steps[None]:
+    def _put_and_work(self, event: _Mail) -> Steps[None]:
         """Queue an event, and handle it in this thread unless another one is at work."""
         if self._mailbox.put(event, force=True):
             yield from self._work()
@@ -454,6 +461,25 @@ class JobMaster:
         if self._cancel:  # give out no task of a job that will be cancelled
             self._handle(Cancel(self._cancel))
 
+    def _finish_stage(self, end: StageEnd) -> None:
+        """Go on after the end of a stage was written: at once, or when the cache has the stage."""
+        assert self._stages is not None
+        if (described := self._stages.to_store(end)) is None:
+            self._advance_stage(end)
+            return
+        stage = EndedStage(self.job_id, self._name, *described, end, self._is_wanted)
+        self._context.driver.start(ThreadGroup.STORERS, self._store_stage(stage))
+
+    def _is_wanted(self) -> bool:
+        return not (self._cancel or self._closing.is_set() or self._stopped.is_set())
+
+    def _store_stage(self, stage: EndedStage) -> Steps[None]:
+        try:
+            self._context.store_stage(stage)
+        except Exception:  # a defect in this library, which must cost only the reuse
+            log.exception("job %s: stage %d cannot be cached", self.job_id, stage.cached.number)
+        yield from self._put_and_work(_StageStored(stage.end))
+
     def _advance_stage(self, end: StageEnd) -> None:
         """Go on to the next stage, after the end of the current one was written."""
         stages, journal = self._stages, self._journal
@@ -568,7 +594,10 @@ class JobMaster:
             return False
         if isinstance(event, _Superseded):
             raise Fenced(self.job_id, event.lease)
-        self._handle(event)
+        if isinstance(event, _StageStored):
+            self._advance_stage(event.end)
+        else:
+            self._handle(event)
         if self.ended_s is not None or is_last or not self._mailbox:
             self._orders.flush()
         return self.ended_s is None
@@ -602,7 +631,7 @@ class JobMaster:
                 self._pending_batch = self._decide_end(effect)
             self._schedule_write()
         elif self._stage_end is not None:
-            self._advance_stage(self._stage_end)
+            self._finish_stage(self._stage_end)
         else:
             self._end()
 

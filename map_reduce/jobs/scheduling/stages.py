@@ -11,6 +11,8 @@ A stage begins when the end of the previous one is in the job's record. Everythi
 from the specification and these ends. So a master that takes the job over arrives at the same
 tasks, and continues them as it would in any job.
 
+A stage that comes from the cache has no splits, so it ends at once, with the stored output.
+
 A job without a plan is a single stage with the number 0.
 """
 
@@ -19,9 +21,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import accumulate, chain, compress
 
-import msgspec
+from msgspec.structs import replace
 
-from map_reduce.jobs.scheduling import stage_totals
+from map_reduce.jobs.scheduling import cached_stages, stage_totals
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.partitioning import (
     PARTITION_INPUT_BYTES,
@@ -45,6 +47,7 @@ from map_reduce.messages import (
     get_split_bytes,
     parts_to_splits,
 )
+from map_reduce.messages.cache import CachedStage, StoredStage
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
@@ -68,6 +71,8 @@ class StageSequence:
         self._ends: list[StageEnd] = []
         self._refs: list[BlockRef] = []
         self._stored_input = stage_totals.InputSize()  # of the current stage
+        cached = () if spec.cache is None else spec.cache.stages
+        self._cached = {stage.number: stage for stage in cached}
 
     @property
     def number(self) -> int:
@@ -95,7 +100,10 @@ class StageSequence:
         if plan is None:
             return spec, NO_STAGE
         stage = self._current
+        earlier = self._ends[-1].tally if self._ends else Tally()
         inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
+        if (reused := self._reused) is not None:
+            earlier = cached_stages.add_tally(earlier, reused.tally)
         splits = tuple(chain.from_iterable(inputs))
         stored = compress(inputs, (read.stage for read in stage.inputs))
         self._stored_input = stage_totals.InputSize.of(chain.from_iterable(stored))
@@ -109,16 +117,24 @@ class StageSequence:
             stage.records_at_a_time,
             tuple(accumulate(map(len, inputs))),
             tuple(self._side_inputs(stage)),
-            self._ends[-1].tally if self._ends else Tally(),
+            earlier,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
-        return msgspec.structs.replace(spec, plan=None, **changes), tasks
+        return replace(spec, plan=None, **changes), tasks
 
     @property
     def _current(self) -> Stage:
         return self._stages[len(self._ends)]
 
+    @property
+    def _reused(self) -> StoredStage | None:
+        """The current stage, if it comes from the cache."""
+        cached = self._cached.get(self.number)
+        return None if cached is None else cached.stored
+
     def _is_needed(self, read: StageInput) -> bool:
+        if self._reused is not None:
+            return False
         if read.unless_broadcast and self._is_broadcast(read.unless_broadcast):
             return False
         return all(map(self._is_broadcast, read.broadcasts))
@@ -146,13 +162,15 @@ class StageSequence:
         """Return what later stages need of the current one, or None if the job ends with it."""
         if self.is_last or ending.failure is not None:
             return None
+        if self._reused is not None:
+            return self._reused_end(self._cached[self.number], self._reused, ending)
         stage, samples = self._current, ledger.samples()
         summary = stage_totals.summarize(stage, ending.progress, ending)
         is_wanted = any(
             self.number in read.broadcasts for later in self._stages for read in later.inputs
         )
         if is_wanted and _fits_every_worker(ending, ledger):
-            summary = msgspec.structs.replace(summary, is_broadcast=True)
+            summary = replace(summary, is_broadcast=True)
         return StageEnd(
             ending.parts[::-1] if stage.reverses else ending.parts,
             samples[:: -(-len(samples) // SAMPLES_MAX) or 1],
@@ -162,11 +180,32 @@ class StageSequence:
             self.figures(ending.figures),
         )
 
+    def _reused_end(self, cached: CachedStage, stored: StoredStage, ending: JobEnd) -> StageEnd:
+        records, input_bytes = stored.records, stored.input_bytes
+        progress = replace(ending.progress, records=records, input_bytes_done=input_bytes)
+        figures = replace(ending.figures, input_bytes=input_bytes, records_reused=records)
+        return StageEnd(
+            *cached_stages.list_reused_parts(cached, stored),
+            cached_stages.summarize_reused(self._current, stored),
+            self.progress(progress),
+            ending.tally,
+            self.figures(figures),
+        )
+
+    def to_store(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
+        """Describe the current stage for the cache; None if it is not to be stored."""
+        cached, plan = self._cached.get(self.number), self._spec.cache
+        if cached is None or plan is None or cached.stored is not None:
+            return None
+        previous = self._ends[-1] if self._ends else None
+        stored = cached_stages.describe_end(cached, end, previous, plan.tokens)
+        return None if stored is None else (cached, stored)
+
     def job_end(self, ending: JobEnd) -> JobEnd:
         """Return the end of the job, if the current stage is its last or has failed."""
         if not self._stages:
             return ending
-        return msgspec.structs.replace(
+        return replace(
             ending,
             parts=ending.parts[::-1] if self._current.reverses else ending.parts,
             progress=self.progress(ending.progress, ending),
@@ -188,7 +227,7 @@ class StageSequence:
         )
         is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
         phase = "map" if is_between and ending is None else current.phase
-        return msgspec.structs.replace(total, phase=phase, stages=stages)
+        return replace(total, phase=phase, stages=stages)
 
     def figures(self, current: Figures) -> Figures:
         """Return the job's figures, from those of its current stage."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from itertools import chain, islice
 
+from msgspec.structs import replace
+
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNT_MAX,
@@ -42,6 +44,7 @@ class JobTally:
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
         self.keys_skipped = 0
+        self._uncertain = 0
         self._names: dict[str, str] = {}  # so that each name is in memory only once
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
@@ -68,15 +71,15 @@ class JobTally:
                 self._stacks[stack] = self._stacks.get(stack, 0.0) + seconds
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
+        self._uncertain += tally.uncertain
         if kept := tally.skipped[: self._room]:
             self._kept[phase, task] = kept
             self._room -= len(kept)
-        return Tally(tuple(counters), tally.records_skipped, tally.keys_skipped)
+        return replace(tally, counters=tuple(counters), skipped=(), stacks=())
 
     def whole(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
-        kept = self._kept.get((phase, task), ())
-        return Tally(tally.counters, tally.records_skipped, tally.keys_skipped, kept)
+        return replace(tally, skipped=self._kept.get((phase, task), ()))
 
     def take_back(self, phase: str, task: TaskPosition, tally: Tally) -> None:
         """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
@@ -87,6 +90,7 @@ class JobTally:
                 del self.counters[name], self._tasks_counting[name], self._names[name]
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
+        self._uncertain -= tally.uncertain
         self._room += len(self._kept.pop((phase, task), ()))
 
     def counter_problem(self) -> str:
@@ -105,4 +109,4 @@ class JobTally:
         counters = tuple(sorted(self.counters.items()))
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
         left_out = self.records_skipped, self.keys_skipped, tuple(kept)
-        return Tally(counters, *left_out, tuple(stacks))
+        return Tally(counters, *left_out, tuple(stacks), self._uncertain)

@@ -45,6 +45,9 @@ AS_PAIRS = ItemChain(lambda pair: [pair], lambda pairs: pairs)
 
 AS_VALUES = ItemChain(lambda item: [(None, item)], lambda items: list(zip(repeat(None), items)))
 
+AS_MARKS = ItemChain(lambda item: [(None, None)], lambda items: [(None, None)] * len(items))
+"""The end of a stage that only counts its items, so that they need not pickle."""
+
 AS_KEYS = ItemChain(lambda key: [(key, 1)], lambda keys: zip(keys, repeat(1)))
 
 

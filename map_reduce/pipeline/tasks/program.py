@@ -251,6 +251,8 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     """Return the chain that turns a stage's items into the pairs that its output needs."""
     if isinstance(output, plan.CountGroups):
         return fusion.AS_KEYS
+    if isinstance(output, plan.CountItems):
+        return fusion.AS_MARKS
     if isinstance(output, plan.Shuffle | plan.StorePairs):
         return fusion.AS_PAIRS
     if isinstance(output, plan.StoreItems) and output.with_origins:

@@ -1,0 +1,115 @@
+"""Keeps the stages of pipelines in the cache.
+
+    the stage's key   manifest     its ``StoredStage``, which names an edition
+    the edition       0, 1, 2, …   the splits of its output
+                      sample       the samples of its keys, joined
+
+The manifest is stored last. It stays useful without the other entries, because the keys of later
+stages depend on its edition.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from map_reduce.blocks.service import RingBlocks
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.errors import MapReduceError
+from map_reduce.messages import OutputPart, parts_to_splits
+from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage
+from map_reduce.readers.storage.stamps import is_unchanged
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+MANIFEST, SAMPLE = "manifest", "sample"
+
+
+class StageStore:
+    """Stores and finds stages. As with the cache itself, a failure only costs their reuse.
+
+    Args:
+        scratch: a folder for files on their way; by default the system's.
+    """
+
+    def __init__(self, store: CacheStore, scratch: Path | None = None) -> None:
+        self._store = store
+        self._scratch = scratch
+
+    def put(
+        self,
+        cached: CachedStage,
+        stored: StoredStage,
+        output: tuple[Sequence[OutputPart], Sequence[OutputPart]],
+        blocks: RingBlocks,
+        owner: EntryOwner,
+        is_wanted: Callable[[], bool],
+    ) -> None:
+        """Store a stage with its parts and samples, unless its files have changed meanwhile."""
+        if not all(map(is_unchanged, cached.stamps)):
+            return
+        keeps_output = cached.keeps_output or stored.summary.is_broadcast
+        try:
+            with self._temporary_path() as path:
+                for name in _write_output(*output, blocks, path) if keeps_output else ():
+                    if not (is_wanted() and self._store.put(stored.edition, name, path, owner)):
+                        return
+                path.write_bytes(msgspec.msgpack.encode(stored))
+                self._store.put(cached.key, MANIFEST, path, owner)
+        except (MapReduceError, OSError) as error:
+            log.info("job %s: stage %d is not cached: %s", owner.job_id, cached.number, error)
+
+    def find(self, key: str) -> StoredStage | None:
+        """Return the manifest of the stage with this key, if it has one in this format."""
+        entry = self._entries(key).get(MANIFEST)
+        if entry is None or (data := self.read(entry)) is None:
+            return None
+        try:
+            return msgspec.msgpack.decode(data, type=StoredStage)
+        except msgspec.DecodeError:
+            return None
+
+    def find_output(self, stored: StoredStage) -> list[CacheEntry] | None:
+        """Return the entries of a stage's splits, and then that of its sample if it has one; None
+        if one is missing."""
+        names = [*map(str, range(len(stored.counts))), *([SAMPLE] if stored.has_sample else [])]
+        entries = self._entries(stored.edition)
+        return [entries[name] for name in names] if entries.keys() >= set(names) else None
+
+    def read(self, entry: CacheEntry) -> bytes | None:
+        """Return the bytes of an entry; None if it is gone or damaged."""
+        try:
+            with self._temporary_path() as path:
+                return None if self._store.fetch(entry, path) is None else path.read_bytes()
+        except OSError as error:
+            log.info("an entry of the cache cannot be read: %s", error)
+            return None
+
+    def _entries(self, key: str) -> dict[str, CacheEntry]:
+        return {entry.name: entry for entry in self._store.find([key]).get(key, ())}
+
+    @contextmanager
+    def _temporary_path(self) -> Iterator[Path]:
+        with tempfile.TemporaryDirectory(prefix="map-reduce-stage-", dir=self._scratch) as folder:
+            yield Path(folder, "entry")
+
+
+def _write_output(
+    parts: Sequence[OutputPart], samples: Sequence[OutputPart], blocks: RingBlocks, path: Path
+) -> Iterator[str]:
+    """Write one entry after another to the path, and yield its name."""
+    for number, split in enumerate(parts_to_splits(parts)):
+        if split.ref is None:
+            path.write_bytes(split.inline)
+        else:
+            blocks.fetch(split.ref, path)
+        yield str(number)
+    if samples:
+        data = (part.inline if part.ref is None else blocks.get(part.ref) for part in samples)
+        path.write_bytes(b"".join(data))
+        yield SAMPLE

@@ -1,0 +1,80 @@
+"""Converts between the end of a stage, which includes all earlier stages, and its form in the
+cache, which does not. So a stage can be reused although an earlier, unrelated one has changed."""
+
+from __future__ import annotations
+
+from map_reduce.jobs.scheduling.stored import StageEnd
+from map_reduce.jobs.scheduling.tally import JobTally
+from map_reduce.messages import (
+    BAD_RECORDS_KEPT_MAX,
+    OutputPart,
+    Progress,
+    Stage,
+    StageProgress,
+    Tally,
+    parts_to_splits,
+)
+from map_reduce.messages.cache import CachedStage, ObjectTokens, StoredStage
+
+Parts = tuple[OutputPart, ...]
+
+
+def describe_end(
+    cached: CachedStage, end: StageEnd, previous: StageEnd | None, tokens: ObjectTokens
+) -> StoredStage | None:
+    """Return a stage as the cache stores it, or None if another run could end differently."""
+    tally = _subtract_tally(end.tally, Tally() if previous is None else previous.tally)
+    skips = tally.records_skipped + tally.keys_skipped
+    if tally.uncertain or len(tally.skipped) < min(skips, BAD_RECORDS_KEPT_MAX):
+        return None
+    before = Progress() if previous is None else previous.progress
+    return StoredStage(
+        cached.edition,
+        cached.place,
+        tuple(split.count for split in parts_to_splits(end.parts)),
+        bool(end.samples),
+        end.summary,
+        tally,
+        end.progress.records - before.records,
+        end.progress.input_bytes_done - before.input_bytes_done,
+        tokens,
+    )
+
+
+def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
+    before = dict(earlier.counters)
+    changed = ((name, count) for name, count in total.counters if count != before.get(name))
+    return Tally(
+        tuple((name, count - before.get(name, 0)) for name, count in changed),
+        total.records_skipped - earlier.records_skipped,
+        total.keys_skipped - earlier.keys_skipped,
+        total.skipped[len(earlier.skipped) :],
+        uncertain=total.uncertain - earlier.uncertain,
+    )
+
+
+def add_tally(earlier: Tally, own: Tally) -> Tally:
+    """Return the tally of the earlier stages and a reused one."""
+    total = JobTally(earlier)
+    total.add("map", (0, 0), own)
+    return total.shown()
+
+
+def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[Parts, Parts]:
+    """Return the output of a reused stage and its samples; nothing if no stage needs them."""
+    parts = map(OutputPart, stored.counts, [b""] * len(stored.counts), cached.blocks)
+    return tuple(parts), () if cached.sample is None else (OutputPart(0, b"", cached.sample),)
+
+
+def summarize_reused(stage: Stage, stored: StoredStage) -> StageProgress:
+    """Describe a reused stage, which has had no tasks and has taken no time."""
+    summary = stored.summary
+    return StageProgress(
+        stage.name,
+        summary.phase,
+        summary.fraction,
+        records=summary.records,
+        items=summary.items,
+        is_broadcast=summary.is_broadcast,
+        is_reused=summary.phase == "done",
+    )
