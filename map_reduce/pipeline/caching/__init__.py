@@ -1,0 +1,1 @@
+"""Finds in the cache what earlier runs of a pipeline have done (``docs/design/cache.md``)."""

@@ -1,0 +1,301 @@
+"""Pipelines with a cache call their functions only for what has changed."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from map_reduce import Cache, Options, ServerInterface, counter, origin, reducers
+from map_reduce.errors import BadRecordsError, MapError
+from map_reduce.testing import ChaosCluster
+
+CACHE = Options(cache=True)
+SKIP = Options(cache=True, on_bad_record="skip:5")
+
+
+@pytest.fixture
+def logs(tmp_path):
+    """Three files with the numbers 0 … 29."""
+    folder = tmp_path / "logs"
+    folder.mkdir()
+    for number in range(3):
+        write(folder / f"{number}.log", range(10 * number, 10 * number + 10))
+    return folder
+
+
+def write(path, lines):
+    path.write_text("".join(f"{line}\n" for line in lines))
+
+
+def run(calls, action):
+    """Return the action's result, and how often it has called each function."""
+    calls.path.write_text("")
+    result = action()
+    names = calls.path.read_text().split()
+    return result, {name: names.count(name) for name in names}
+
+
+def pairs_of(numbers):
+    return numbers.map(lambda number: (number % 4, number))
+
+
+ENDINGS = {
+    "collect": lambda numbers: numbers.collect(),
+    "count": lambda numbers: numbers.count(),
+    "top": lambda numbers: numbers.top(3),
+    "sample": lambda numbers: numbers.sample(0.5, seed=1).collect(),
+    "batches": lambda numbers: numbers.map_batches(lambda some: [-n for n in some], 4).collect(),
+    "sort": lambda numbers: numbers.sort(lambda number: number % 7, reverse=True).collect(),
+    "group": lambda numbers: sorted(numbers.group_by(lambda number: number % 4).collect()),
+    "sum": lambda numbers: sorted(pairs_of(numbers).reduce_by_key(reducers.sum).collect()),
+    "count_by": lambda numbers: sorted(numbers.count_by(lambda number: number % 4).collect()),
+    "distinct": lambda numbers: sorted(numbers.distinct(lambda number: number % 9).collect()),
+    "branch": lambda numbers: numbers.concat(numbers.filter(lambda number: number % 2)).collect(),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
+def test_only_a_new_file_is_mapped(read, calls, logs, ending):
+    def action(options=CACHE):
+        return ending(read(logs, options=options).map(calls.noting("parse", int)))
+
+    expected = action(None)
+    assert run(calls, action) == (expected, {"parse": 30})
+    assert run(calls, action) == (expected, {})
+    write(logs / "1a.log", [100, 101])
+    assert run(calls, action) == (action(None), {"parse": 2})
+
+
+@pytest.mark.parametrize("how", ["left", "outer"])
+def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, how):
+    small = tmp_path / "small"
+    small.mkdir()
+    write(small / "a", [1, 2, 77])
+
+    def action(options=CACHE):
+        left = read(logs).map(calls.noting("left", int))
+        right = read(small, options=options).map(calls.noting("right", int))
+        return sorted(left.join(right, lambda number: number, how).collect(), key=repr)
+
+    assert run(calls, action) == (action(None), {"left": 30, "right": 3})
+    assert run(calls, action) == (action(None), {})
+    write(logs / "3.log", [77])
+    assert run(calls, action) == (action(None), {"left": 1})
+    write(small / "b", [5])
+    again = {"left": 31} if how == "left" else {}  # its items were joined as they were mapped
+    assert run(calls, action) == (action(None), {"right": 1, **again})
+
+
+def test_a_stored_side_of_a_broadcast_join_outlasts_a_change_of_the_other(read, calls, logs):
+    def action(table):
+        left = read(logs, options=CACHE).map(calls.noting("left", int)).rebalance()
+        return left.join(read(table), lambda number: number, "semi").collect()
+
+    assert run(calls, lambda: action([1, 2])) == ([1, 2], {"left": 30})
+    assert run(calls, lambda: action([3])) == ([3], {})
+
+
+def summed(read, calls, logs, options=CACHE):
+    def parse(line):
+        counter("lines").add()
+        return int(line) % 4, int(line)
+
+    pairs = read(logs, options=options).map(calls.noting("parse", parse))
+    return pairs.reduce_by_key(calls.noting("add", lambda key, values: sum(values)))
+
+
+def test_a_later_step_changes_and_the_stored_stage_is_reused(read, calls, logs):
+    def action(function, options=CACHE):
+        handle = summed(read, calls, logs, options).map(calls.noting("later", function)).start()
+        return sorted(handle.result()), handle.counters, handle.progress.records
+
+    assert run(calls, lambda: action(str))[1] == {"parse": 30, "add": 4, "later": 4}
+    assert run(calls, lambda: action(str)) == (action(str, None), {})
+    assert run(calls, lambda: action(sum)) == (action(sum, None), {"later": 4})
+
+
+def test_another_reduce_and_another_kind_of_group_keep_the_entries(read, calls, logs):
+    pairs = read(logs, options=CACHE).map(calls.noting("parse", lambda line: (len(line), line)))
+    pairs.reduce_by_key(lambda key, values: values[0]).collect()
+    last = pairs.reduce_by_key(lambda key, values: values[-1])
+    assert run(calls, lambda: sorted(last.collect())) == ([(1, "9"), (2, "29")], {})
+
+
+def test_steps_on_groups_do_not_run_again(read, calls, logs):
+    sizes = read(logs, options=CACHE).group_by(len).map(calls.noting("size", lambda g: len(g[1])))
+    assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {"size": 2})
+    assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {})
+
+
+def test_items_that_do_not_pickle_can_be_counted(read, logs):
+    generators = read(logs, options=CACHE).map(lambda line: (letter for letter in line))
+    assert generators.count() == generators.count() == 30
+
+
+def test_take_stores_nothing_that_a_whole_run_would_mistake_for_all(read, calls, logs):
+    numbers = read(logs, options=CACHE).map(calls.noting("parse", int))
+    assert numbers.take(2) == [0, 1]
+    assert numbers.rebalance().concat(numbers).take(2) == [0, 1]
+    assert numbers.collect() == list(range(30))
+
+
+def test_a_version_does_not_mix_up_two_steps_on_one_input(read, logs):
+    options = Options(cache=Cache(version=str(logs)))
+    both = read(logs, options=options).map(lambda line: 1).concat(read(logs).map(lambda line: 2))
+    assert both.collect() == both.collect() == [1] * 30 + [2] * 30
+
+
+def test_a_renamed_file_gives_its_new_name(read, logs):
+    names = read(logs, options=CACHE).map(lambda _: Path(origin().path).name).distinct().sort()
+    assert names.collect() == ["0.log", "1.log", "2.log"]
+    (logs / "2.log").rename(logs / "3.log")
+    assert names.collect() == ["0.log", "1.log", "3.log"]
+
+
+def test_bad_records_of_a_stored_stage_are_listed_and_count_against_the_limit(read, calls, logs):
+    write(logs / "bad.log", ["x", 3, "y"])
+
+    def action(options=SKIP):
+        handle = summed(read, calls, logs, options).map(str).start()
+        return sorted(handle.result()), handle.counters, handle.skipped
+
+    expected = action(Options(on_bad_record="skip:5"))
+    assert action() == expected
+    assert run(calls, action) == (expected, {})
+    with pytest.raises(BadRecordsError):
+        action(Options(cache=True, on_bad_record="skip:1"))
+    with pytest.raises(MapError):
+        action(CACHE)
+
+
+def test_a_stage_that_has_lost_a_record_by_chance_is_not_reused(read, logs, tmp_path):
+    service = tmp_path / "service"
+
+    def parse(line):
+        return int(line) + (int(service.read_text()) if line == "7" else 0)
+
+    total = read(logs, options=SKIP).map(parse).count_by(lambda _: "all").map(lambda pair: pair[1])
+    assert total.collect() == [29]
+    service.write_text("0")
+    assert total.collect() == [30]
+
+
+def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(read, calls, logs, tmp_path):
+    first, last, once = logs / "0.log", logs / "2.log", tmp_path / "once"
+    before = last.read_text()
+
+    def parse(line):
+        if not once.exists():
+            once.touch()
+            status = last.stat()
+            with open(last, "r+") as file:
+                file.write("21")
+            os.utime(last, ns=(status.st_atime_ns, status.st_mtime_ns))
+        return int(line)
+
+    last.write_text(before + "\n".join(["0"] * 100) + "\n")  # the edit is far from its end
+    first.write_text("0\n")
+    numbers = read([first, last], options=CACHE).map(parse).distinct().sort()
+    with ServerInterface(slots=1, quiet=True) as alone:
+        alone.read([first, last], options=CACHE).map(parse).distinct().sort().collect()
+    last.write_text(before + "\n".join(["0"] * 100) + "\n")
+    assert numbers.collect() == [0, *range(20, 30)]
+
+
+def test_a_damaged_stage_is_made_again(calls, logs, tmp_path, monkeypatch):
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
+    with ServerInterface(slots=1, quiet=True) as server:
+        sums = summed(server.read, calls, logs)
+        expected = sorted(map(sum, sums.map(tuple).collect()))
+        (entry,) = (tmp_path / "cache").glob("entries-*/keys/*/0")
+        entry.write_bytes(entry.read_bytes()[:-1] + b"?")
+        assert run(calls, lambda: sorted(sums.map(sum).collect())) == (expected, {"add": 4})
+
+
+def test_it_says_what_it_reuses(read, calls, logs):
+    texts = summed(read, calls, logs).map(str)
+    assert "cache" not in summed(read, calls, logs, None).explain()
+    texts.collect()
+    assert "stage 1" in texts.explain().partition("cache")[2]
+    handle = texts.start()
+    handle.result()
+    assert [stage.is_reused for stage in handle.progress.stages] == [True, False]
+    assert "reused stage 1" in str(handle.report)
+    write(logs / "3.log", [5])
+    assert "3 of 4 files" in texts.explain()
+    assert run(calls, texts.explain)[1] == {}
+
+
+SCRIPT = """
+import dataclasses, os, signal, sys
+from map_reduce import Options, ServerInterface, counter
+
+@dataclasses.dataclass(frozen=True)
+class Box:
+    number: int
+
+def note(name):
+    with open("calls", "a") as file:
+        file.write(name + " ")
+
+def parse(line):
+    note("parse")
+    counter("lines").add()
+    return Box(int(line) % 4), Box(int(line))
+
+def add(key, boxes):
+    note("add")
+    return Box(sum(box.number for box in boxes))
+
+def label(pair):
+    note("label")
+    assert type(pair[0]) is type(pair[1]) is Box
+    if os.path.exists("kill"):
+        os.kill(int(open("kill").read()), signal.SIGKILL)
+        os._exit(1)
+    return pair[0].number, pair[1]
+
+if "kill" in sys.argv:
+    with open("kill", "w") as file:
+        file.write(str(os.getpid()))
+with ServerInterface(slots=int(sys.argv[1]), quiet=True) as server:
+    pairs = server.read("logs", options=Options(cache=True)).map(parse)
+    handle = pairs.reduce_by_key(add).map(label).sort(0).start()
+    assert handle.result() == [(key, Box(sum(range(key, 30, 4)))) for key in range(4)]
+    assert handle.counters == {"lines": 30}
+"""
+
+
+@pytest.mark.long
+def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, tmp_path):
+    def script(*arguments, text=SCRIPT):
+        (tmp_path / "job.py").write_text(text)
+        (tmp_path / "calls").write_text("")
+        (tmp_path / "kill").unlink(missing_ok=True)
+        command = [sys.executable, "job.py", *arguments]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+        assert done.returncode == (-signal.SIGKILL if "kill" in arguments else 0), done.stderr
+        return set((tmp_path / "calls").read_text().split())
+
+    assert script("1", "kill") == {"parse", "add", "label"}
+    assert script("2") == {"label"}
+    assert script("1", text=f"# a comment\n{SCRIPT}") == set()
+
+
+@pytest.mark.long
+def test_a_ring_serves_the_stages_of_one_client_to_the_next(calls, logs):
+    def action(function):
+        with ring.server() as server:
+            sums = summed(server.read, calls, logs)
+            names = server.read([(key, "x" * 9000) for key in range(3)])
+            joined = sums.join(names, 0, "left").map(calls.noting("later", function))
+            return sorted(joined.collect())
+
+    totals = [sum(range(key, 30, 4)) for key in range(4)]
+    with ChaosCluster(2) as ring:
+        assert run(calls, lambda: action(len))[1] == {"parse": 30, "add": 4, "later": 4}
+        assert run(calls, lambda: action(len)) == ([2] * 4, {})
+        assert run(calls, lambda: action(lambda row: row[0][1])) == (sorted(totals), {"later": 4})
