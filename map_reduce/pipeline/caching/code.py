@@ -1,0 +1,140 @@
+"""Takes the fingerprints of a plan's feeds and stages.
+
+The user's functions are fingerprinted as in any job. The rest of a plan is plain data, its *form*.
+That counts even if a version replaces the code. Labels and the numbers of stages are left out, so a
+comment, or a step in another branch, changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from msgspec.structs import asdict
+
+from map_reduce import reducers
+from map_reduce.client.caching.combiners import Combining, describe_combining
+from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.job import Cache
+from map_reduce.messages import derive_key
+from map_reduce.pipeline import plan
+
+Part = plan.ItemOperation | plan.StageOutput
+
+_NOT_FORM = ("label", "stage", "sides", "sample", "operations")
+
+
+class FeedCode(NamedTuple):
+    """What decides the pairs of a feed, apart from its input and the sides that it is joined with.
+
+    Attributes:
+        is_cached: whether its pairs are worth storing.
+        numbers: those of its functions, by which the calls of its bad records are replayed.
+    """
+
+    fingerprint: Fingerprint
+    combining: Combining
+    is_cached: bool
+    numbers: tuple[int, ...]
+
+
+class StageCode(NamedTuple):
+    """The code of a stage's feeds, and that of its output."""
+
+    feeds: tuple[FeedCode, ...]
+    output: Fingerprint
+
+
+def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode]:
+    """Return the code of each stage. Raises ConfigError for a missing dependency."""
+    declared = fingerprint_code({}, cache)
+
+    def fingerprint(parts: Iterable[Part], end: object) -> Fingerprint:
+        return _fingerprint(list(parts), end, cache, declared)
+
+    codes = []
+    for stage in pipeline.stages:
+        output = stage.output
+        combining = _describe_combining(output, cache)
+        feeds = tuple(
+            FeedCode(
+                fingerprint(feed.operations, _describe_end(output)),
+                combining,
+                _is_worth_caching(feed, output),
+                tuple(part.label.number for part in (*feed.operations, output)),
+            )
+            for feed in stage.feeds
+        )
+        later = output.operations if isinstance(output, plan.CollectGroups) else ()
+        codes.append(StageCode(feeds, fingerprint((output, *later), None)))
+    return codes
+
+
+def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
+    """Return a fingerprint that also depends on a value. ``name`` describes that for people."""
+    digest = bytes.fromhex(derive_key(fingerprint.digest, value))
+    part = bytes.fromhex(derive_key(value))
+    return fingerprint._replace(digest=digest, parts={**fingerprint.parts, name: part})
+
+
+def _fingerprint(
+    parts: list[Part], end: object, cache: Cache, declared: Fingerprint
+) -> Fingerprint:
+    functions: dict[str, Any] = {}
+    form: list[object] = [end]
+    for part in parts:
+        fields = {name: value for name, value in asdict(part).items() if name not in _NOT_FORM}
+        for name in [name for name, value in fields.items() if callable(value)]:
+            functions[f"function {len(functions) + 1}"] = fields[name]
+            fields[name] = ...
+        # Under a version, only their numbers tell two functions apart.
+        number = None if cache.version is None else part.label.number
+        form.append((type(part).__name__, fields, number))
+    code = fingerprint_code(functions, Cache(version=cache.version))
+    both = Fingerprint(
+        code.digest + declared.digest,
+        {**code.parts, **declared.parts},
+        (*code.tokens, *declared.tokens),
+    )
+    return with_part(both, "the series of steps", ascii(form))
+
+
+def _describe_end(output: plan.StageOutput) -> str:
+    """Name the pairs that a map task makes of its items for this output."""
+    match output:
+        case plan.CountGroups():
+            return "shuffled keys"
+        case plan.Shuffle():
+            return "shuffled pairs"
+        case plan.StorePairs():
+            return "pairs"
+        case plan.StoreItems(with_origins=True):
+            return "items with origins"
+        case plan.WriteFiles():
+            return f"items as {output.format.partition('.')[0]}"
+        case plan.CountItems():
+            return "marks"
+    return "items"
+
+
+def _describe_combining(output: plan.StageOutput, cache: Cache) -> Combining:
+    match output:
+        case plan.ReduceGroups():
+            return describe_combining(output.reduce, output.combine, cache, sort_values=False)
+        case plan.CountGroups():
+            return describe_combining(reducers.sum, None, cache, sort_values=False)
+        case plan.FirstOfGroups():
+            return describe_combining(reducers.first, None, cache, sort_values=False)
+    return Combining()
+
+
+def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
+    """Whether restoring a feed's pairs can be faster than making them. Items of an earlier stage
+    are read as fast as an entry, so only the user's functions count there."""
+    if isinstance(output, plan.StoreItems) and output.limit is not None:
+        return False
+    if not feed.input.stage:
+        return bool(feed.operations) or isinstance(output, plan.Shuffle | plan.CountItems)
+    combines = isinstance(output, plan.ReduceGroups) and output.combine is not None
+    values = (value for operation in feed.operations for value in asdict(operation).values())
+    return combines or any(map(callable, values))
