@@ -102,10 +102,16 @@ class SubmittedJob(NamedTuple):
 
 
 class PipelineStages(NamedTuple):
-    """The stages of a pipeline, and whether its steps need the numbers of lines."""
+    """The stages of a pipeline, and whether its steps need the numbers of lines.
+
+    Attributes:
+        plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
+            and a function that stores a block of the job's input.
+    """
 
     stages: tuple[Stage, ...]
     numbered: bool
+    plan_cache: Callable[[SplitInput, str, Callable[[bytes], BlockRef]], CachePlan] | None = None
 
 
 def submit(
@@ -152,7 +158,10 @@ def submit(
 
         if stages is not None:
             plan = StagePlan(stages.stages, split_input.ends, slots)
-            return submission.submit(functions, split_input, partitions=1, plan=plan)
+            cache = None
+            if stages.plan_cache is not None:
+                cache = stages.plan_cache(split_input, submission.job_id, submission.put_input)
+            return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
             use = lookup.look_up([cached_jobs.describe_feed(job, sources, split_input)])
@@ -327,6 +336,7 @@ class _Submission:
                 birth=self._certificate.encode(),
                 functions=self.ship_functions(),
                 splits=self._copy_blocks(spec.splits, old_id, self.put_input),
+                cache=None if spec.cache is None else self._copy_reused_stages(spec.cache),
             )
         finally:
             self._release(old_id)
@@ -342,6 +352,22 @@ class _Submission:
                 split = msgspec.structs.replace(split, ref=put(self._access.blocks.get(block)))
             copies.append(split)
         return tuple(copies)
+
+    def _copy_reused_stages(self, cache: CachePlan) -> CachePlan:
+        """Return the plan, with the outputs of its stages stored again for this job."""
+
+        def copy(block: BlockRef) -> BlockRef:
+            return self.put_input(self._access.blocks.get(block))
+
+        stages = (
+            msgspec.structs.replace(
+                stage,
+                blocks=tuple(map(copy, stage.blocks)),
+                sample=None if stage.sample is None else copy(stage.sample),
+            )
+            for stage in cache.stages
+        )
+        return msgspec.structs.replace(cache, stages=tuple(stages))
 
     def put_input(self, data: bytes) -> BlockRef:
         return self._put(data, names.input_block)

@@ -118,4 +118,6 @@ class BadRecordFilter:
         self._counters.update(before)
 
     def tally(self, counters: tuple[tuple[str, int], ...]) -> Tally:
-        return Tally(counters, self._skipped["map"], self._skipped["reduce"], tuple(self._reported))
+        skipped = self._skipped["map"], self._skipped["reduce"], tuple(self._reported)
+        is_uncertain = self.settled is not None or self.doubts.has_bad_file
+        return Tally(counters, *skipped, uncertain=int(is_uncertain))

@@ -21,7 +21,7 @@ from map_reduce.pipeline.arguments import (
     name_call,
 )
 from map_reduce.pipeline.handle import PipelineHandle
-from map_reduce.pipeline.planner import Planned, plan_pipeline
+from map_reduce.pipeline.planner import Planned, plan_pipeline, with_stored_groups
 from map_reduce.pipeline.runner import PipelineRunner
 from map_reduce.pipeline.tasks.outputs import choose_best
 from map_reduce.util.lazy import LazyModule
@@ -413,8 +413,13 @@ class Pipeline(Generic[T_co]):
         return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
 
     def explain(self) -> str:
-        """Return the stages that would run, and what is fused, combined or broadcast in each."""
-        return explain.describe_plan(self._plan("collect()", plan.StoreItems()))
+        """Return the stages that would run, and what is fused, combined or broadcast in each.
+
+        With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
+        """
+        planned, options = self._plan("collect()", plan.StoreItems()), self._options
+        reuse = self._runner.forecast_reuse(planned, options) if options.cache else []
+        return explain.describe_plan(planned, reuse)
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)
@@ -435,7 +440,10 @@ class Pipeline(Generic[T_co]):
         return Pipeline(self._runner, kind(name, find_user_line(), tuple(inputs), *fields), options)
 
     def _plan(self, action: str, output: plan.StageOutput) -> Planned:
-        return plan_pipeline(self._step, steps.Step(action, find_user_line(), ()), output)
+        planned = plan_pipeline(self._step, steps.Step(action, find_user_line(), ()), output)
+        if self._options.cache:
+            return planned._replace(plan=with_stored_groups(planned.plan))
+        return planned
 
     def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
         return self._runner.start(self._plan(action, output), self._options, name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from map_reduce.pipeline import plan, steps
 from map_reduce.pipeline.planner import Planned
@@ -35,8 +35,9 @@ def describe_steps(last: steps.Step) -> str:
     return "\n".join(lines)
 
 
-def describe_plan(planned: Planned) -> PlanText:
-    """List the stages, each with its inputs, its fused steps and its output."""
+def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
+    """List the stages, each with its inputs, its fused steps and its output; and then the sentences
+    about the cache, if there are any."""
     stages = planned.plan.stages
     lines = []
     for number, stage in enumerate(stages, 1):
@@ -49,6 +50,8 @@ def describe_plan(planned: Planned) -> PlanText:
         is_broadcast = any(number in feed.input.broadcasts for s in stages for feed in s.feeds)
         broadcast = "; broadcast if it fits in the memory of each worker" if is_broadcast else ""
         lines.append(f"  {_describe_output(stage.output, number == len(stages))}{broadcast}")
+    if reuse:
+        lines += ["cache", *(f"  {sentence}" for sentence in reuse)]
     return PlanText("\n".join(lines))
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -24,6 +25,12 @@ from map_reduce.pipeline.sources import PipelineSource
 from map_reduce.pipeline.tasks.program import PipelineProgram, list_parts
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.pipeline.caching import reuse
+else:  # only for pipelines with a cache
+    reuse = LazyModule("map_reduce.pipeline.caching.reuse")
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
 """The fields of a plan's parts that hold functions of the user."""
@@ -77,7 +84,24 @@ class PipelineRunner:
             inputs = [source.describe(options.skip is not None, names) for source in sources]
             stored = [source.stored for source in sources if source.stored is not None]
             name = name or name_plan(planned.plan, sources[0].name)
-            return self.submit(planned.plan, inputs, options, name, stored)
+            source_names = [source.name for source in sources]
+            return self.submit(planned.plan, inputs, options, name, stored, source_names)
+
+    def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
+        """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
+        self.access.check_usable()
+        plan, sources = planned.plan, cast("Sequence[PipelineSource]", planned.sources)
+        for source in sources:
+            if source.size_bytes() == math.inf:  # reading it could use it up, or wait for a job
+                return [f"only a run can tell what is reused, because it reads {source.name}"]
+        names: dict[str, str] = {}
+        inputs = [
+            _in_whole_batches(plan, number, source.describe(options.skip is not None, names))
+            for number, source in enumerate(sources)
+        ]
+        name, source_names = name_plan(plan, sources[0].name), [source.name for source in sources]
+        cache = reuse.PipelineCache(self.access, plan, inputs, source_names, options, name)
+        return cache.forecast(self.access.capacity()[0])
 
     def submit(
         self,
@@ -86,6 +110,7 @@ class PipelineRunner:
         options: Options,
         name: str,
         stored: Sequence[StoredInput] = (),
+        source_names: Sequence[str] = (),
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -101,6 +126,11 @@ class PipelineRunner:
             for data in stored:
                 _pin(data, pins)
             try:
+                if options.cache:
+                    cache = reuse.PipelineCache(
+                        self.access, plan, inputs, source_names, options, name
+                    )
+                    stages = stages._replace(plan_cache=cache.prepare)
                 submitted = submit(self.access, job, inputs, *self.access.capacity(), stages)
             except FunctionError:
                 _name_unpicklable_step(plan)

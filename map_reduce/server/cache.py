@@ -15,6 +15,7 @@ from map_reduce.util.user_folders import cache_folder
 if TYPE_CHECKING:
     from map_reduce.cache.ring_requests import CacheRequests
     from map_reduce.cache.store import CacheStore, EntryOwner, ManagedStore
+    from map_reduce.jobs.master.context import EndedStage
     from map_reduce.messages.cache import CacheEntry
 
 GROUPS_MIN = 16
@@ -49,6 +50,16 @@ def open_ring_cache(
         place="the cluster",
         group_bytes_max=min(GROUP_BYTES_MAX, group_bytes_max),
     )
+
+
+def store_stage(cache: CacheStore, blocks: RingBlocks, scratch: Path, stage: EndedStage) -> None:
+    """Store a pipeline's stage that has ended, for the master of its job."""
+    from map_reduce.cache.stages import StageStore  # late: see the module's docstring
+    from map_reduce.cache.store import EntryOwner
+
+    output, owner = (stage.end.parts, stage.end.samples), EntryOwner(stage.job_id, stage.job_name)
+    store = StageStore(cache, scratch)
+    store.put(stage.cached, stage.stored, output, blocks, owner, stage.is_wanted)
 
 
 class LazyCache:

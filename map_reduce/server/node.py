@@ -86,7 +86,7 @@ from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.server.cache import LazyCache, open_folder_cache, open_ring_cache
+from map_reduce.server.cache import LazyCache, open_folder_cache, open_ring_cache, store_stage
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import block_handlers, record_handlers
@@ -187,7 +187,7 @@ class Node:
         self._build_cache()
         self._build_executor(scratch, alone)
         self._build_repair(alone)
-        self._build_masters(alone)
+        self._build_masters(scratch, alone)
         self._jobs = JobHandlers(self._masters, self._attempts)
         self._answers = self._answer_table()
 
@@ -364,7 +364,7 @@ class Node:
             self.repair = self._services.repair
             self._problems = self._services.health.problems
 
-    def _build_masters(self, alone: bool) -> None:
+    def _build_masters(self, scratch: ScratchFolder, alone: bool) -> None:
         """Make the part that runs the masters of jobs."""
         config, cluster, address = self.config, self.cluster, self.address
         around = MasterContext(
@@ -392,6 +392,7 @@ class Node:
             final_value=partial(final_value, self.history, self._own),
             ended=self._done.job_ended,
             has_free_slot=lambda: self._pool.busy() < config.slots,
+            store_stage=partial(store_stage, self.cache, self.blocks, scratch.path),
         )
         self._masters = MasterRegistry(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)

@@ -60,7 +60,7 @@ ENDINGS = {
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
 def test_only_a_new_file_is_mapped(read, calls, logs, ending):
     def action(options=CACHE):
-        return ending(read(logs, options=options).map(calls.noting("parse", int)))
+        return ending(read(logs / "*", options=options).map(calls.noting("parse", int)))
 
     expected = action(None)
     assert run(calls, action) == (expected, {"parse": 30})
@@ -76,8 +76,8 @@ def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, ho
     write(small / "a", [1, 2, 77])
 
     def action(options=CACHE):
-        left = read(logs).map(calls.noting("left", int))
-        right = read(small, options=options).map(calls.noting("right", int))
+        left = read(logs / "*").map(calls.noting("left", int))
+        right = read(small / "*", options=options).map(calls.noting("right", int))
         return sorted(left.join(right, lambda number: number, how).collect(), key=repr)
 
     assert run(calls, action) == (action(None), {"left": 30, "right": 3})
@@ -91,7 +91,7 @@ def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, ho
 
 def test_a_stored_side_of_a_broadcast_join_outlasts_a_change_of_the_other(read, calls, logs):
     def action(table):
-        left = read(logs, options=CACHE).map(calls.noting("left", int)).rebalance()
+        left = read(logs / "*", options=CACHE).map(calls.noting("left", int)).rebalance()
         return left.join(read(table), lambda number: number, "semi").collect()
 
     assert run(calls, lambda: action([1, 2])) == ([1, 2], {"left": 30})
@@ -103,7 +103,7 @@ def summed(read, calls, logs, options=CACHE):
         counter("lines").add()
         return int(line) % 4, int(line)
 
-    pairs = read(logs, options=options).map(calls.noting("parse", parse))
+    pairs = read(logs / "*", options=options).map(calls.noting("parse", parse))
     return pairs.reduce_by_key(calls.noting("add", lambda key, values: sum(values)))
 
 
@@ -118,25 +118,25 @@ def test_a_later_step_changes_and_the_stored_stage_is_reused(read, calls, logs):
 
 
 def test_another_reduce_and_another_kind_of_group_keep_the_entries(read, calls, logs):
-    pairs = read(logs, options=CACHE).map(calls.noting("parse", lambda line: (len(line), line)))
+    pairs = read(logs / "*", options=CACHE).map(calls.noting("parse", lambda line: (len(line), line)))
     pairs.reduce_by_key(lambda key, values: values[0]).collect()
     last = pairs.reduce_by_key(lambda key, values: values[-1])
     assert run(calls, lambda: sorted(last.collect())) == ([(1, "9"), (2, "29")], {})
 
 
 def test_steps_on_groups_do_not_run_again(read, calls, logs):
-    sizes = read(logs, options=CACHE).group_by(len).map(calls.noting("size", lambda g: len(g[1])))
+    sizes = read(logs / "*", options=CACHE).group_by(len).map(calls.noting("size", lambda g: len(g[1])))
     assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {"size": 2})
     assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {})
 
 
 def test_items_that_do_not_pickle_can_be_counted(read, logs):
-    generators = read(logs, options=CACHE).map(lambda line: (letter for letter in line))
+    generators = read(logs / "*", options=CACHE).map(lambda line: (letter for letter in line))
     assert generators.count() == generators.count() == 30
 
 
 def test_take_stores_nothing_that_a_whole_run_would_mistake_for_all(read, calls, logs):
-    numbers = read(logs, options=CACHE).map(calls.noting("parse", int))
+    numbers = read(logs / "*", options=CACHE).map(calls.noting("parse", int))
     assert numbers.take(2) == [0, 1]
     assert numbers.rebalance().concat(numbers).take(2) == [0, 1]
     assert numbers.collect() == list(range(30))
@@ -144,12 +144,12 @@ def test_take_stores_nothing_that_a_whole_run_would_mistake_for_all(read, calls,
 
 def test_a_version_does_not_mix_up_two_steps_on_one_input(read, logs):
     options = Options(cache=Cache(version=str(logs)))
-    both = read(logs, options=options).map(lambda line: 1).concat(read(logs).map(lambda line: 2))
+    both = read(logs / "*", options=options).map(lambda line: 1).concat(read(logs / "*").map(lambda line: 2))
     assert both.collect() == both.collect() == [1] * 30 + [2] * 30
 
 
 def test_a_renamed_file_gives_its_new_name(read, logs):
-    names = read(logs, options=CACHE).map(lambda _: Path(origin().path).name).distinct().sort()
+    names = read(logs / "*", options=CACHE).map(lambda _: Path(origin().file).name).distinct().sort()
     assert names.collect() == ["0.log", "1.log", "2.log"]
     (logs / "2.log").rename(logs / "3.log")
     assert names.collect() == ["0.log", "1.log", "3.log"]
@@ -177,7 +177,7 @@ def test_a_stage_that_has_lost_a_record_by_chance_is_not_reused(read, logs, tmp_
     def parse(line):
         return int(line) + (int(service.read_text()) if line == "7" else 0)
 
-    total = read(logs, options=SKIP).map(parse).count_by(lambda _: "all").map(lambda pair: pair[1])
+    total = read(logs / "*", options=SKIP).map(parse).count_by(lambda _: "all").map(lambda pair: pair[1])
     assert total.collect() == [29]
     service.write_text("0")
     assert total.collect() == [30]
@@ -262,7 +262,7 @@ if "kill" in sys.argv:
     with open("kill", "w") as file:
         file.write(str(os.getpid()))
 with ServerInterface(slots=int(sys.argv[1]), quiet=True) as server:
-    pairs = server.read("logs", options=Options(cache=True)).map(parse)
+    pairs = server.read("logs/*", options=Options(cache=True)).map(parse)
     handle = pairs.reduce_by_key(add).map(label).sort(0).start()
     assert handle.result() == [(key, Box(sum(range(key, 30, 4)))) for key in range(4)]
     assert handle.counters == {"lines": 30}

@@ -25,6 +25,7 @@ class CachedFeed(NamedTuple):
         contents: one for each of ``splits``.
         name: for people, if the job has several feeds.
         reading: describes how its files are read, only to tell people if that has changed.
+        salt: as in :class:`~map_reduce.messages.cache.CachedInput`, if it reads an earlier stage.
     """
 
     stage: int
@@ -35,9 +36,16 @@ class CachedFeed(NamedTuple):
     combining: Combining = Combining()
     name: str = ""
     reading: bytes = b""
+    salt: str = ""
 
     def key_of(self, content: SplitContent) -> str:
         return derive_key(ENTRY_FORMAT, PYTHON, self.fingerprint.digest, content.digest)
+
+    def list_keys(self) -> list[str | None]:
+        """Return the key of each split; None if it cannot be cached."""
+        if self.salt:
+            return [derive_key(self.salt, number) for number in range(len(self.splits))]
+        return [None if content is None else self.key_of(content) for content in self.contents]
 
 
 def choose_ranges(

@@ -96,7 +96,7 @@ class CacheLookup:
                 save_run(self._store, EntryOwner(job_id, self._job_name), found.feed, found.run)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
-        keys = [None if content is None else feed.key_of(content) for content in feed.contents]
+        keys = feed.list_keys()
         entries = self._store.find(set(filter(None, keys)))
         splits: list[CachedSplit | None] = []
         for content, key in zip(feed.contents, keys, strict=True):

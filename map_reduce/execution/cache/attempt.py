@@ -211,4 +211,5 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         counters.update(dict(tally.counters))
     listed = [bad for tally in tallies for bad in tally.skipped][:BAD_RECORDS_KEPT_MAX]
     skipped = sum(tally.records_skipped for tally in tallies)
-    return Tally(tuple(sorted(counters.items())), skipped, skipped=tuple(listed))
+    uncertain = int(any(tally.uncertain for tally in tallies))
+    return Tally(tuple(sorted(counters.items())), skipped, skipped=tuple(listed), uncertain=uncertain)

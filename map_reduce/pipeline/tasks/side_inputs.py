@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.shuffle.serialization import load
+from map_reduce.messages.cache import ObjectTokens
 from map_reduce.util.gc_pause import gc_paused
 
 
@@ -42,6 +43,16 @@ def read_sample(path: Path) -> Iterator[tuple[Any, int]]:
     """Yield each sampled key with the number of pairs for which it stands."""
     for keys, weights in _read_lists(path):
         yield from zip(keys, weights, strict=True)
+
+
+def adopt_earlier_tokens(
+    earlier: ObjectTokens, current: ObjectTokens
+) -> tuple[list[Any], list[Any]]:
+    """Prepare for the output of a stage from the cache, and return no keys and no items."""
+    from map_reduce.pickling.aliases import adopt_tokens  # late: only for jobs with a cache
+
+    adopt_tokens(earlier, current)
+    return [], []
 
 
 def _read_lists(path: Path) -> Iterator[tuple[list[Any], list[Any]]]:
