@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import sys
 from typing import Any
 
@@ -13,6 +14,12 @@ from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling import markers
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import get_class_token
+
+
+def is_global_name(name: str) -> bool:
+    """Whether a token's name is that of a module or of a global, and so is the same in all
+    fingerprints."""
+    return re.fullmatch(r"module .*|\w+ [\w.]+:[\w.]+", name) is not None
 
 
 class TokenList:

@@ -1,9 +1,11 @@
 """Pipelines with a cache call their functions only for what has changed."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -183,26 +185,59 @@ def test_a_stage_that_has_lost_a_record_by_chance_is_not_reused(read, logs, tmp_
     assert total.collect() == [30]
 
 
-def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(read, calls, logs, tmp_path):
-    first, last, once = logs / "0.log", logs / "2.log", tmp_path / "once"
-    before = last.read_text()
+def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
+    first, last, once = tmp_path / "first", tmp_path / "last", tmp_path / "once"
+    write(first, [0])
+    write(last, [1, *[0] * 5000])  # the edit is far from its end
+
+    def edit(number):
+        status = last.stat()
+        with open(last, "r+") as file:
+            file.write(str(number))
+        os.utime(last, ns=(status.st_atime_ns, status.st_mtime_ns))
 
     def parse(line):
         if not once.exists():
             once.touch()
-            status = last.stat()
-            with open(last, "r+") as file:
-                file.write("21")
-            os.utime(last, ns=(status.st_atime_ns, status.st_mtime_ns))
+            edit(2)
         return int(line)
 
-    last.write_text(before + "\n".join(["0"] * 100) + "\n")  # the edit is far from its end
-    first.write_text("0\n")
-    numbers = read([first, last], options=CACHE).map(parse).distinct().sort()
-    with ServerInterface(slots=1, quiet=True) as alone:
-        alone.read([first, last], options=CACHE).map(parse).distinct().sort().collect()
-    last.write_text(before + "\n".join(["0"] * 100) + "\n")
-    assert numbers.collect() == [0, *range(20, 30)]
+    with ServerInterface(slots=1, quiet=True) as server:
+        both = server.read(first, options=CACHE).concat(server.read(last))
+        numbers = both.map(parse).distinct().sort()
+        assert numbers.collect() == [0, 2]
+        edit(1)
+        assert numbers.collect() == [0, 1]
+
+
+def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, logs, tmp_path):
+    repaired = tmp_path / "repaired"
+
+    def later(text):
+        assert int(text) < 29 or repaired.exists()
+        return int(text)
+
+    texts = read(logs / "*", options=CACHE).map(calls.noting("parse", lambda line: line.rjust(999)))
+    numbers = texts.rebalance().map(calls.noting("later", later))
+    with pytest.raises(MapError):
+        numbers.collect()
+    deadline_s = time.monotonic() + 30
+    while not re.search(r"would reuse [12]\d of 30 items", numbers.explain()):
+        assert time.monotonic() < deadline_s, "the entries of the failed run are not stored"
+    repaired.touch()
+    result, called = run(calls, numbers.collect)
+    assert result == list(range(30))
+    assert called.keys() == {"later"}
+    assert called["later"] <= 20
+
+
+def test_an_iterator_is_known_by_its_items_and_explain_leaves_it_alone(read, calls):
+    def numbers():
+        return read(iter(range(20)), options=CACHE).map(calls.noting("negate", lambda n: -n))
+
+    assert "only a run can tell" in numbers().explain()
+    assert run(calls, numbers().count) == (20, {"negate": 20})
+    assert run(calls, numbers().count) == (20, {})
 
 
 def test_a_damaged_stage_is_made_again(calls, logs, tmp_path, monkeypatch):

@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 from map_reduce import reducers
 from map_reduce.client.caching.combiners import Combining, describe_combining
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
 from map_reduce.messages import derive_key
 from map_reduce.pipeline import plan
@@ -47,11 +48,7 @@ class StageCode(NamedTuple):
 
 def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode]:
     """Return the code of each stage. Raises ConfigError for a missing dependency."""
-    declared = fingerprint_code({}, cache)
-
-    def fingerprint(parts: Iterable[Part], end: object) -> Fingerprint:
-        return _fingerprint(list(parts), end, cache, declared)
-
+    fingerprint = _Fingerprinter(cache).take
     codes = []
     for stage in pipeline.stages:
         output = stage.output
@@ -66,7 +63,7 @@ def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode
             for feed in stage.feeds
         )
         later = output.operations if isinstance(output, plan.CollectGroups) else ()
-        codes.append(StageCode(feeds, fingerprint((output, *later), None)))
+        codes.append(StageCode(feeds, fingerprint((output, *later))))
     return codes
 
 
@@ -77,26 +74,43 @@ def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
     return fingerprint._replace(digest=digest, parts={**fingerprint.parts, name: part})
 
 
-def _fingerprint(
-    parts: list[Part], end: object, cache: Cache, declared: Fingerprint
-) -> Fingerprint:
-    functions: dict[str, Any] = {}
-    form: list[object] = [end]
-    for part in parts:
-        fields = {name: value for name, value in asdict(part).items() if name not in _NOT_FORM}
-        for name in [name for name, value in fields.items() if callable(value)]:
-            functions[f"function {len(functions) + 1}"] = fields[name]
-            fields[name] = ...
-        # Under a version, only their numbers tell two functions apart.
-        number = None if cache.version is None else part.label.number
-        form.append((type(part).__name__, fields, number))
-    code = fingerprint_code(functions, Cache(version=cache.version))
-    both = Fingerprint(
-        code.digest + declared.digest,
-        {**code.parts, **declared.parts},
-        (*code.tokens, *declared.tokens),
-    )
-    return with_part(both, "the series of steps", ascii(form))
+class _Fingerprinter:
+    """Takes the fingerprints of one plan, in which the same functions can occur many times."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._version = cache.version
+        self._declared = fingerprint_code({}, cache)
+        self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
+
+    def take(self, parts: Iterable[Part], end: str = "") -> Fingerprint:
+        """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
+        functions: list[Any] = []
+        form: list[object] = [end]
+        for part in parts:
+            fields = [value for name, value in asdict(part).items() if name not in _NOT_FORM]
+            functions += filter(callable, fields)
+            data = [... if callable(value) else value for value in fields]
+            # Under a version, only their numbers tell two lambdas apart.
+            number = None if self._version is None else part.label.number
+            form.append((type(part).__name__, data, number))
+        identities = tuple(map(id, functions))
+        if identities not in self._known:
+            self._known[identities] = self._take_functions(functions)
+        return with_part(self._known[identities], "the series of steps", ascii(form))
+
+    def _take_functions(self, functions: list[Any]) -> Fingerprint:
+        roles = {f"function {number}": function for number, function in enumerate(functions, 1)}
+        code = fingerprint_code(roles, Cache(version=self._version))
+        # A class or marker that no module has is named by its place, which other feeds have too.
+        tokens = (
+            (name if is_global_name(name) else f"{name} of {code.digest.hex()}", token)
+            for name, token in code.tokens
+        )
+        return Fingerprint(
+            code.digest + self._declared.digest,
+            {**code.parts, **self._declared.parts},
+            (*tokens, *self._declared.tokens),
+        )
 
 
 def _describe_end(output: plan.StageOutput) -> str:
