@@ -74,17 +74,22 @@ def find_submitted(access: Session, job_id: str) -> tuple[SubmittedJob, JobStatu
     return SubmittedJob(job_id, status.master), status
 
 
-def dataset_job(name: str, ttl_s: float) -> Job:
-    """Return the job without input that owns the blocks of a dataset."""
-    return Job(no_map, no_reduce, None, name or "dataset", Options(result_ttl_s=ttl_s))
+def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
+    """Return the job without input that owns the blocks of a dataset.
+
+    Args:
+        for_cache: cut the data as a job with a cache does, so that a later run recognises it.
+    """
+    options = Options(result_ttl_s=ttl_s, cache=for_cache)
+    return Job(no_map, no_reduce, None, name or "dataset", options)
 
 
 def store_dataset(access: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
     """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
     slots, loads = access.capacity()
-    submitted, splits = submit_dataset(access, job, describe_input(data), slots, loads)
+    submitted, stored = submit_dataset(access, job, describe_input(data), slots, loads)
     handle = JobHandle(access, submitted, job.name, show_progress=False, keeper=keeper)
-    return Dataset(handle, submitted.job_id, splits)
+    return Dataset(handle, submitted.job_id, stored.splits, stored.contents)
 
 
 def estimate_job(

@@ -292,7 +292,9 @@ class ServerInterface:
             InputError: the data cannot be read; the message names the file or item.
             ClusterError: the cluster does not answer, or did not store it.
         """
-        job = launch.dataset_job(name, ttl_s)
+        return self._store_dataset(launch.dataset_job(name, ttl_s), data)
+
+    def _store_dataset(self, job: job_api.Job, data: Any) -> Dataset:
         self._access.check_usable()
         with self._reporting_interrupt("the dataset was not stored"):
             return launch.store_dataset(self._access, job, data, keeper=self)
@@ -444,8 +446,9 @@ class ServerInterface:
             on_start=self._note_start,
         )
 
-    def _store_pipeline_input(self, data: Any) -> Dataset:
-        dataset = self.dataset(data, name="input of a pipeline")
+    def _store_pipeline_input(self, data: Any, for_cache: bool) -> Dataset:
+        job = launch.dataset_job("input of a pipeline", DATASET_TTL_S, for_cache=for_cache)
+        dataset = self._store_dataset(job, data)
         with self._lock:
             self._pipeline_inputs.add(dataset)
         return dataset

@@ -185,20 +185,21 @@ def submit_dataset(
     source: ItemInput | FileInput,
     slots: int,
     loads: Mapping[Member, float] | None = None,
-) -> tuple[SubmittedJob, tuple[Split, ...]]:
+) -> tuple[SubmittedJob, RingInput]:
     """Store an input for other jobs. It is kept as long as the job without input that owns it.
 
-    Raises as :func:`submit`.
+    If that job has a cache, the input is split as for one. Raises as :func:`submit`.
     """
     access.check_usable()
     submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}))
     with submission.undone_on_failure():
-        splitter = InputSplitter(access, slots, submission.put_dataset_block, lambda: None)
-        submission.dataset_splits = splitter.store(source)
+        put, is_cached = submission.put_dataset_block, bool(job.options.cache)
+        stored = InputSplitter(access, slots, put, lambda: None, stable=is_cached).store(source)
+        submission.dataset_splits = stored.splits
         submitted = submission.submit(
             submission.ship_functions(), SplitInput((), (), 0), partitions=1
         )
-        return submitted, submission.dataset_splits
+        return submitted, RingInput(submission.dataset_splits, stored.contents)
 
 
 def _reduces_alone(job: Job) -> bool:

@@ -41,7 +41,7 @@ class PipelineRunner:
 
     Args:
         keeper: is kept alive by every pipeline and handle, because it ends the node.
-        store: stores data as a dataset.
+        store: stores data as a dataset; see :class:`PipelineSource`.
         on_start: called with the handle of each job.
     """
 
@@ -51,7 +51,7 @@ class PipelineRunner:
         *,
         show_progress: bool | None,
         keeper: object,
-        store: Callable[[Any], Dataset],
+        store: Callable[[Any, bool], Dataset],
         on_start: Callable[[JobControl], None],
     ) -> None:
         self.access = access
@@ -65,8 +65,8 @@ class PipelineRunner:
         datasets: list[Dataset] = []
         store = self._store
 
-        def store_and_note(items: Any) -> Dataset:
-            datasets.append(store(items))
+        def store_and_note(items: Any, for_cache: bool) -> Dataset:
+            datasets.append(store(items, for_cache))
             return datasets[-1]
 
         source = PipelineSource(data, store_and_note)
@@ -81,7 +81,8 @@ class PipelineRunner:
         with contextlib.ExitStack() as pins:
             for source in sources:  # before they are waited for
                 _pin(source.stored, pins)
-            inputs = [source.describe(options.skip is not None, names) for source in sources]
+            skips, for_cache = options.skip is not None, bool(options.cache)
+            inputs = [source.describe(skips, names, for_cache) for source in sources]
             stored = [source.stored for source in sources if source.stored is not None]
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]

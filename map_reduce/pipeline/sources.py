@@ -33,10 +33,10 @@ class PipelineSource:
     later runs read. The items that a preview has taken from an iterator are kept until then.
 
     Args:
-        store: stores data in the cluster.
+        store: stores data in the cluster; if its second argument is true, for a job with a cache.
     """
 
-    def __init__(self, data: Any, store: Callable[[Any], Dataset]) -> None:
+    def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
         self._data = data
         self._store = store
@@ -63,17 +63,17 @@ class PipelineSource:
         """The data, if it is in the cluster. It has to be pinned while a job reads it."""
         return self._data if isinstance(self._data, StoredInput) else None
 
-    def describe(self, skip_unreadable: bool, names: dict[str, str]) -> AnyInput:
+    def describe(self, skip_unreadable: bool, names: dict[str, str], for_cache: bool = False) -> AnyInput:
         """Return all of the data as the input of a job. Raises as ``describe_input``."""
         with self._lock:
             self._check_not_lost()
             if self._rest is not None:
-                self._keep_in_cluster(chain(self._taken, self._rest))
+                self._keep_in_cluster(chain(self._taken, self._rest), for_cache)
             elif self.stored is None:
                 described = describe_input(self._data, skip_unreadable, names)
                 if not (isinstance(described, FileInput) and described.pipes):
                     return described
-                self._keep_in_cluster(self._data)
+                self._keep_in_cluster(self._data, for_cache)
             assert self.stored is not None
             return _as_items(self.stored.as_source())
 
@@ -94,9 +94,9 @@ class PipelineSource:
             self._is_lost = True
             raise
 
-    def _keep_in_cluster(self, data: Any) -> None:
+    def _keep_in_cluster(self, data: Any, for_cache: bool) -> None:
         self._is_lost = True  # if this fails, some items are gone
-        self._data = self._store(data)
+        self._data = self._store(data, for_cache)
         self._taken, self._rest, self._is_lost = [], None, False
 
     def _check_not_lost(self) -> None:

@@ -455,14 +455,14 @@ def test_appended_rows_change_only_the_last_chunk():
 
 
 def test_stored_inputs_keep_their_contents():
-    stored = Cluster().splitter().store_input(describe_input(iter(range(100))))
+    stored = Cluster().splitter().store(describe_input(iter(range(100))))
     assert digests(stored) == digests(range(100))
 
 
 def test_blocks_in_the_ring_are_known_by_their_bytes_if_these_are_plain(tmp_path):
     def content(data):
         cluster = Cluster()
-        splits = cluster.splitter(stable=False).store(describe_input(data))
+        splits = cluster.splitter(stable=False).store(describe_input(data)).splits
         assert split(RingInput(splits)).contents == (None,)
         return split(RingInput(splits, (), cluster.fetch_block)).contents[0]
 

@@ -48,6 +48,16 @@ def check(case, seed=None):
     return handle._monitor.status()
 
 
+@seeds(2, 4)
+def test_with_a_cache(server, broadcasts, seeds):
+    """The second run gets the counters of the first from the cache."""
+    for seed in seeds:
+        case = draw_case(server, 2 * seed + broadcasts)
+        cached = case._replace(pipeline=server.read(case.pipeline, options=Options(cache=True)))
+        check(cached, seed)
+        check(cached, seed)
+
+
 @seeds(20, 200)
 def test_embedded(server, broadcasts, seeds):
     for seed in seeds:

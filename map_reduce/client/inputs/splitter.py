@@ -139,12 +139,9 @@ class InputSplitter:
             tuple(content for part in inputs for content in part.contents),
         )
 
-    def store(self, source: ItemInput | FileInput) -> tuple[Split, ...]:
-        """Store an entire input in blocks that outlive a job."""
-        return self.store_input(source).splits
-
-    def store_input(self, source: ItemInput | FileInput) -> RingInput:
-        """Like :meth:`store`; if the splits are stable, their contents come with them."""
+    def store(self, source: ItemInput | FileInput) -> RingInput:
+        """Store an entire input in blocks that outlive a job. If the splits are stable, their
+        contents come with them."""
         if isinstance(source, FileInput):
             _check_table_rows(source)
             return self._store_files(source, lasting=True)
