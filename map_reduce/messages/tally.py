@@ -74,8 +74,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
 
     ``counters`` are (name, count), sorted. ``skipped`` are the first records and keys that were
     left out. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
-    functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have left out
-    something that might not fail another time, such as after a lost connection.
+    functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have left
+    out something that might not fail another time, such as after a lost connection.
     """
 
     counters: tuple[tuple[str, int], ...] = ()

@@ -63,7 +63,9 @@ class PipelineSource:
         """The data, if it is in the cluster. It has to be pinned while a job reads it."""
         return self._data if isinstance(self._data, StoredInput) else None
 
-    def describe(self, skip_unreadable: bool, names: dict[str, str], for_cache: bool = False) -> AnyInput:
+    def describe(
+        self, skip_unreadable: bool, names: dict[str, str], for_cache: bool = False
+    ) -> AnyInput:
         """Return all of the data as the input of a job. Raises as ``describe_input``."""
         with self._lock:
             self._check_not_lost()

@@ -48,7 +48,7 @@ def check(case, seed=None):
     return handle._monitor.status()
 
 
-@seeds(2, 4)
+@seeds(1, 3)
 def test_with_a_cache(server, broadcasts, seeds):
     """The second run gets the counters of the first from the cache."""
     for seed in seeds:

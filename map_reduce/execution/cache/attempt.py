@@ -167,7 +167,9 @@ class CachedAttempt:
             bytes_in=counts.bytes_in,
             spilled_bytes=counts.spilled_bytes,
         )
-        end = None if window.last is None or first + counts.records_in < window.last else window.last
+        end = (
+            None if window.last is None or first + counts.records_in < window.last else window.last
+        )
         self._store(piece, path, first, end, has_sums)
         return end
 
@@ -212,4 +214,6 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
     listed = [bad for tally in tallies for bad in tally.skipped][:BAD_RECORDS_KEPT_MAX]
     skipped = sum(tally.records_skipped for tally in tallies)
     uncertain = int(any(tally.uncertain for tally in tallies))
-    return Tally(tuple(sorted(counters.items())), skipped, skipped=tuple(listed), uncertain=uncertain)
+    return Tally(
+        tuple(sorted(counters.items())), skipped, skipped=tuple(listed), uncertain=uncertain
+    )

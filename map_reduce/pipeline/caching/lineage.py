@@ -117,7 +117,10 @@ class Lineage:
                 if content is None:
                     return _UNKNOWN
                 parts += (content.digest, content.place)
-        return derive_key("stage", ENTRY_FORMAT, PYTHON, *parts)
+        key = derive_key("stage", ENTRY_FORMAT, PYTHON, *parts)
+        while any(stage.key == key for stage in self.stages.values()):
+            key = derive_key(key)  # equal stages of one plan have an edition each
+        return key
 
     def _place(self, number: int) -> str:
         """A limit that is a number needs no part in it: the master counts reused records too."""

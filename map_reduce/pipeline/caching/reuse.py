@@ -109,7 +109,9 @@ class PipelineCache:
         return _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
 
     def _tokens(self, split_input: SplitInput) -> ObjectTokens:
-        tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
+        tokens = {
+            token for content in filter(None, split_input.contents) for token in content.tokens
+        }
         for code in self._codes:
             tokens.update(code.output.tokens, *(feed.fingerprint.tokens for feed in code.feeds))
         return tuple(sorted(tokens))
@@ -132,7 +134,9 @@ class PipelineCache:
         too, which keeps them in the cache for the day when a file is added."""
         found, reused = [], lineage.reused
         recognisable = {stage.number for stage in lineage.list_recognisable()}
-        for number, (stage, codes) in enumerate(zip(self._plan.stages, self._codes, strict=True), 1):
+        for number, (stage, codes) in enumerate(
+            zip(self._plan.stages, self._codes, strict=True), 1
+        ):
             for index, (feed, code) in enumerate(zip(stage.feeds, codes.feeds, strict=True)):
                 read = feed.input
                 can_recur = {read.stage, *read.broadcasts} <= {0, *recognisable}
@@ -192,20 +196,19 @@ def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) 
     if reused := [n for n, stored in lineage.reused.items() if stored.summary.phase == "done"]:
         stages = f"stage{'s' if len(reused) > 1 else ''} {', '.join(map(str, reused))}"
         sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
-    for feed in _list_likely(lineage, feeds):
-        if feed.is_known:
-            sentences.append(feed.found.summary(is_forecast=is_forecast))
-        else:
-            sentences.append(f"{feed.found.feed.name}: mapping everything, since that stage runs")
-    return sentences or ["nothing is reused: the input is only passed on, or cannot be recognised"]
+    likely = _list_likely(lineage, feeds)
+    sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)
+    return sentences or ["nothing is reused"]
 
 
 def _list_likely(lineage: Lineage, feeds: Sequence[_Found]) -> Iterator[_Found]:
-    """Yield only one of the two ways of a join: the shuffle if it has entries from an earlier run.
-    The other way cannot have any, as long as the small side has yet to run."""
+    """Yield the feeds that have splits, and of the two ways of a join only one.
+
+    While the small side has yet to run, that is the shuffle if it has entries from an earlier run.
+    """
     guesses = dict.fromkeys(lineage.stages, True)
     for feed in feeds:
         if any(split.ranges for split in filter(None, feed.found.cached.splits)):
             guesses[feed.read.unless_broadcast] = False
-    shown = (feed for feed in feeds if feed.found.feed.splits or not feed.read.stage)
+    shown = (feed for feed in feeds if feed.is_known and feed.found.feed.splits)
     return (feed for feed in shown if lineage.may_be_needed(feed.read, guesses))
