@@ -29,7 +29,7 @@ class _Distribution(NamedTuple):
     version: str
     requires: tuple[str, ...]
     is_released: bool
-    """Otherwise it comes from a folder or a repository, and its code changes without its version."""
+    """Otherwise it is from a folder or a repository, and can change without its version."""
 
 
 def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:
@@ -49,7 +49,7 @@ def _find_paths(top: str) -> list[str]:
         folders, file = [*(spec.submodule_search_locations or ())], spec.origin
     else:
         return []
-    return [path for path in folders or [file] if path and os.path.exists(path)]
+    return [path for path in folders or [file or ""] if os.path.exists(path)]
 
 
 def _describe(path: str) -> object:
