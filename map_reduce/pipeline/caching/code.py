@@ -58,7 +58,7 @@ def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode
                 fingerprint(feed.operations, _describe_end(output)),
                 combining,
                 _is_worth_caching(feed, output),
-                tuple(part.label.number for part in (*feed.operations, output)),
+                (*(operation.label.number for operation in feed.operations), output.label.number),
             )
             for feed in stage.feeds
         )

@@ -92,7 +92,8 @@ class Lineage:
 
     def list_needed(self) -> dict[int, StoredStage]:
         """Return the reused stages whose output may be read by a stage that runs."""
-        reused, needed = self.reused, set()
+        reused = self.reused
+        needed: set[int] = set()
         for number, stage in self._planned.items():
             for feed in () if number in reused else stage.feeds:
                 if self.may_be_needed(feed.input):
@@ -125,8 +126,9 @@ class Lineage:
     def _place(self, number: int) -> str:
         """A limit that is a number needs no part in it: the master counts reused records too."""
         stage = self._planned[number]
-        numbers = [part.label.number for part in (*stage.operations, stage.output)]
-        return derive_key("fail" if self._skip is None else repr(self._skip.share), *numbers)
+        numbers = (operation.label.number for operation in stage.operations)
+        rule = "fail" if self._skip is None else repr(self._skip.share)
+        return derive_key(rule, stage.output.label.number, *numbers)
 
     def _may_be_broadcast(self, number: int) -> bool:
         feeds = (feed for stage in self._planned.values() for feed in stage.feeds)
