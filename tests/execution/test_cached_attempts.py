@@ -14,6 +14,7 @@ from map_reduce.client.caching.combiners import Combining
 from map_reduce.client.caching.feeds import choose_ranges
 from map_reduce.execution import batches
 from map_reduce.execution.cache import attempt as cached_attempt
+from map_reduce.execution.cache import outputs
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map import task as map_task
 from map_reduce.execution.progress import ProgressTracker
@@ -113,10 +114,10 @@ def test_only_records_without_an_entry_are_mapped_however_tasks_are_divided(runs
             results = cache.run(LoadedFunctions(remainder, as_list, None), cuts, partitions, lost)
             assert results == {key: list(range(key, RECORDS, 3)) for key in range(3)}
             assert calls == sorted(set(range(RECORDS)) - stored)
-            outputs = cache.outputs
-            assert sum(dict(out.tally.counters).get("seen", 0) for out in outputs) == RECORDS
-            assert sum(out.counts.records_in for out in outputs) == RECORDS
-            assert sum(out.counts.records_reused for out in outputs) == len(stored)
+            made = cache.outputs
+            assert sum(dict(out.tally.counters).get("seen", 0) for out in made) == RECORDS
+            assert sum(out.counts.records_in for out in made) == RECORDS
+            assert sum(out.counts.records_reused for out in made) == len(stored)
 
 
 def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch):
@@ -134,6 +135,7 @@ def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch
 
     monkeypatch.setattr(map_task, "read_batches", counting_reads)
     monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
+    monkeypatch.setattr(outputs, "HELD_BYTES_MAX", 1000)
     cache = Runs(tmp_path, split)
     functions = LoadedFunctions(lambda number, line: [(0, (number, int(line)))], as_list, None)
     assert cache.run(functions) == {0: [(number, number) for number in range(600)]}

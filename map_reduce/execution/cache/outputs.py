@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import repeat
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -19,6 +19,9 @@ from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
 from map_reduce.messages.work import KeptOutput
+
+HELD_BYTES_MAX = 1 << 20
+"""Smaller outputs are joined in memory, since making a file takes longer than their task."""
 
 
 class PieceOutput(NamedTuple):
@@ -57,39 +60,44 @@ class OutputJoiner(Protocol):
 
 
 class SegmentJoiner:
-    """Joins outputs that are shuffled. Each piece becomes a run, as if it had been spilled."""
+    """Joins outputs that are shuffled. Their segments follow one another, as after spills."""
 
     def __init__(self, path: Path, small: bytearray | None, partitions: int) -> None:
         self._path = path
         self._small = small
         self._runs = RunFile(path.with_name("joined"), partitions)
-        self._values = 0
+        self._held: list[list[bytes]] = [[] for _ in range(partitions)]  # later than the runs
+        self._sizes = [0] * partitions
+        self._values = self._held_bytes = 0
 
     def add(self, piece: PieceOutput) -> bool:
         has_sums = False
-
-        def segments() -> Iterator[tuple[int, bytes]]:
-            nonlocal has_sums
-            for header, data in read_segments(piece.path, piece.size_bytes):
-                has_sums = has_sums or header.added
-                self._values += header.values
-                if piece.is_current and not piece.as_ones:
-                    yield header.partition, data
-                else:
-                    yield from _repartition(data, self._runs.partitions, piece.as_ones)
-
-        self._runs.add(segments())
+        for header, data in read_segments(piece.path, piece.size_bytes):
+            has_sums = has_sums or header.added
+            self._values += header.values
+            if piece.is_current and not piece.as_ones:
+                self._hold(header.partition, data)
+            else:
+                for partition, part in _repartition(data, len(self._held), piece.as_ones):
+                    self._hold(partition, part)
         return has_sums
 
+    def _hold(self, partition: int, data: bytes) -> None:
+        self._held[partition].append(data)
+        self._sizes[partition] += len(data)
+        self._held_bytes += len(data)
+        if self._held_bytes > HELD_BYTES_MAX:
+            held = self._held
+            self._runs.add((number, data) for number, own in enumerate(held) for data in own)
+            self._held, self._held_bytes = [[] for _ in held], 0
+
     def finish(self) -> JoinedOutput:
-        runs = self._runs
         with closing(MapOutputWriter(self._path, self._small)) as output:
-            for partition in range(runs.partitions):
-                for data in runs.segments(partition):
+            for partition, held in enumerate(self._held):
+                for data in chain(self._runs.segments(partition), held):
                     output.write(data)
             path = output.finish()
-        sizes = tuple(map(runs.bytes_of, range(runs.partitions)))
-        return JoinedOutput(sizes, self._values, runs.bytes, path)
+        return JoinedOutput(tuple(self._sizes), self._values, sum(self._sizes), path)
 
     def close(self) -> None:
         self._runs.close()
