@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from map_reduce import maps, reducers
+    from map_reduce.calls import Retry
     from map_reduce.client.handle import JobHandle
     from map_reduce.client.server_interface import ServerInterface
     from map_reduce.counters import counter, origin
@@ -47,6 +48,7 @@ __all__ = [
     "Parquet",
     "Pipeline",
     "PipelineHandle",
+    "Retry",
     "ServerInterface",
     "Skip",
     "TextRecords",
@@ -59,6 +61,7 @@ __all__ = [
 ]
 
 _HOMES = {
+    "calls": ("Retry",),
     "client.handle": ("JobHandle",),
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),

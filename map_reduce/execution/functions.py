@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from map_reduce import reducers
 from map_reduce.counters import PlainSum
@@ -22,6 +22,9 @@ from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival, buffers
+
+if TYPE_CHECKING:
+    from map_reduce.execution.calls.function import ManagedFunction
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -41,6 +44,7 @@ class LoadedFunctions(NamedTuple):
         growth_bytes_max: the task spills when its data takes this much memory, even if there is
             room for more.
         ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error.
+        managed: what ``map`` calls first, if its stage has limits for calls.
     """
 
     map: Callable[[Any, Any], Any]
@@ -54,6 +58,7 @@ class LoadedFunctions(NamedTuple):
     flattens: bool = False
     growth_bytes_max: int | None = None
     ready_made: Callable[[Any, Any], Any] | None = None
+    managed: ManagedFunction | None = None
 
 
 def load_functions(

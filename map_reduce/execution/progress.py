@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
+from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.work import Rest
 
 SPLIT_REDUCE_S_MIN = 0.2
@@ -76,6 +77,8 @@ class ProgressTracker:
         locate: returns the place of that record, in a map task.
         on_restart: called before the attempt repeats calls of the user's functions.
         on_entry: takes the name and the file of a finished entry for the cache.
+        allowance: the latest one that the master has sent after the attempt's order.
+        call_status: returns the status of the attempt's calls; None until they have begun.
         has_told_origin: whether the job's functions have asked where a record comes from.
         partitions_left: how many partitions with keys follow the one that is being reduced.
     """
@@ -88,6 +91,8 @@ class ProgressTracker:
         self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
         self.on_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
+        self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
+        self.call_status: Callable[[], CallStatus | None] = return_none
         self.has_told_origin = False
         self.partitions_left = 0
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
@@ -102,6 +107,11 @@ class ProgressTracker:
     def begin_piece(self, records: int, bytes_in: int) -> None:
         """Count the following batches in addition to so many records and bytes."""
         self._batch, self._earlier = _NO_BATCH, (records, bytes_in)
+
+    def allow(self, allowance: Allowance) -> None:
+        """Take a new or renewed allowance, unless a later one has come already."""
+        if self.allowance is None or allowance.version >= self.allowance[0].version:
+            self.allowance = allowance, time.monotonic()
 
     def tell_origin(self) -> Origin | None:
         """Return :attr:`origin` to the job's functions."""

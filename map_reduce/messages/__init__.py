@@ -21,7 +21,17 @@ if TYPE_CHECKING:
 else:
     MODULES = {
         *("base", "blocks", "cache", "cache_blocks", "entry_names", "history", "identifiers"),
-        *("jobs", "local_files", "names", "nodes", "orders", "records", "requests", "ring"),
+        *(
+            "calls",
+            "jobs",
+            "local_files",
+            "names",
+            "nodes",
+            "orders",
+            "records",
+            "requests",
+            "ring",
+        ),
         *("splits", "stages", "tally", "timeline", "timeouts", "work"),
     }
 

@@ -22,7 +22,9 @@ class LocalInput(NamedTuple):
     and None for other kinds. ``sources`` are in the order of the work's sources. ``digests``:
     whether anybody will check the digest of the attempt's results. ``side_inputs`` are in the order
     of those in the attempt's order. ``entries``: one for each entry of the cache that the order
-    lists; None if it could not be fetched, or belongs to another attempt.
+    lists; None if it could not be fetched, or belongs to another attempt. ``journals``: the
+    outcomes of calls that earlier attempts have made for its split. ``cached_calls``: a folder with
+    those that the cache has for its function.
     """
 
     functions: Path | None = None
@@ -31,3 +33,5 @@ class LocalInput(NamedTuple):
     digests: bool = True
     side_inputs: tuple[Path, ...] = ()
     entries: tuple[Path | None, ...] = ()
+    journals: tuple[Path, ...] = ()
+    cached_calls: Path | None = None

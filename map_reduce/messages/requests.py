@@ -10,6 +10,7 @@ from map_reduce.messages.base import *
 from map_reduce.messages.blocks import *
 from map_reduce.messages.cache import *
 from map_reduce.messages.cache_blocks import *
+from map_reduce.messages.calls import *
 from map_reduce.messages.history import *
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import *

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 
 from map_reduce.messages.base import Count
+from map_reduce.messages.calls import CallLimits
 
 STAGES_MAX = 250
 """Every status of a job, and its line in the history, lists all stages."""
@@ -42,6 +43,8 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
         reverses: whether its output is the parts of its reduce tasks, from the last to the first.
         records_at_a_time: if a task is divided, each part gets a multiple of this many records.
             0: tasks are never divided.
+        calls: set if its first operation has a concurrency, a rate or retries. It then has one
+            input, the output of an earlier stage, and shuffles nothing.
     """
 
     name: str
@@ -51,6 +54,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
     keeps_origins: bool = False
     reverses: bool = False
     records_at_a_time: Count = 1
+    calls: CallLimits | None = None
 
 
 class StagePlan(msgspec.Struct, frozen=True, array_like=True):

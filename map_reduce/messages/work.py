@@ -7,6 +7,7 @@ import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork
+from map_reduce.messages.calls import CallStatus, CallWork
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.splits import BlockRef, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
@@ -157,7 +158,8 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     Only the records ``first`` … ``last`` - 1 of the split are mapped, counted from 0; without
     ``last``, all that follow. ``patience_s``: see WholeWork. ``again``: they were mapped before,
     and that output was lost or of no use. ``input``: the split's input among those of its stage.
-    ``cache``: set if its output is taken from the cache, or stored there.
+    ``cache``: set if its output is taken from the cache, or stored there. ``calls``: set if its
+    function has a concurrency, a rate or retries.
     """
 
     split: Split
@@ -169,6 +171,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     again: bool = False
     input: Count = 0
     cache: CacheWork | None = None
+    calls: CallWork | None = None
 
 
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -297,6 +300,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     grouping_s: float = 0.0  # of watched_s, in all other work of the library
     records_reused: Count = 0  # of records_in, those whose output came from the cache
     entries_unusable: Count = 0  # of the cache, so that their records were mapped
+    calls_started: Count = 0  # of a function with a concurrency, a rate or retries
+    calls_retried: Count = 0
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):
@@ -377,3 +382,4 @@ class Running(msgspec.Struct, frozen=True, array_like=True):
     records: int
     bytes_in: int
     memory_bytes: Count = 0  # of its worker process; 0 if unknown
+    calls: CallStatus | None = None

@@ -33,7 +33,7 @@ TEXTS = sorted(
 LAYERS = [
     {"_version", "errors"},
     {"util"},
-    {"messages", "writers", "files", "maps", "reducers"},
+    {"calls", "messages", "writers", "files", "maps", "reducers"},
     {"job", "counters", "pickling"},
     {"readers", "transport"},
     {"ring", "shipping", "execution"},

@@ -1,0 +1,155 @@
+"""Describes how a function is called whose calls are slow, limited or can fail (``docs/calls.md``).
+
+Pickles of jobs name the classes of this module.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from map_reduce.errors import ConfigError, shown
+
+CONCURRENCY_MAX = 10_000
+
+ASYNC_CONCURRENCY = 16
+"""For an ``async def`` function, if the job does not say."""
+
+_SECONDS = {
+    **dict.fromkeys(("s", "sec", "second"), 1),
+    **dict.fromkeys(("m", "min", "minute"), 60),
+    **dict.fromkeys(("h", "hour"), 3600),
+    **dict.fromkeys(("d", "day"), 86400),
+}
+_RATE = re.compile(r"(\d+(?:\.\d+)?) ?/ ?(\d+(?:\.\d+)?)? ?([a-z]+)")
+
+ErrorTypes = type[BaseException] | tuple[type[BaseException], ...]
+
+
+class Retry(msgspec.Struct, frozen=True):
+    """Call a function again for a record if it raises.
+
+    Args:
+        attempts: the most calls for one record, the first one included.
+        on: the exceptions that are worth another call: a class, a tuple of classes, or a function
+            that takes the exception and returns True or False.
+        backoff_s: the wait before the second call. Each further one is twice as long, and all vary
+            by a quarter. An exception with ``Retry-After`` gets at least the wait that it names.
+        backoff_s_max: the longest wait, even if an exception names a longer one.
+
+    Raises:
+        ConfigError: an argument is out of range.
+    """
+
+    attempts: int = 3
+    on: ErrorTypes | Callable[[Any], object] = Exception
+    backoff_s: float = 0.5
+    backoff_s_max: float = 60.0
+
+    def __post_init__(self) -> None:
+        if type(self.attempts) is not int or self.attempts < 1:
+            raise ConfigError(
+                f"Retry(attempts={shown(self.attempts)}): it is the number of calls for one record, "
+                "at least 1"
+            )
+        if not _are_error_types(self.on) and (isinstance(self.on, type) or not callable(self.on)):
+            raise ConfigError(
+                f"Retry(on={shown(self.on)}): give a class of exceptions, a tuple of them, or a "
+                "function that takes an exception"
+            )
+        for name in ("backoff_s", "backoff_s_max"):
+            seconds = getattr(self, name)
+            if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
+                raise ConfigError(f"Retry({name}={shown(seconds)}): give seconds, at least 0")
+
+    def covers(self, error: BaseException) -> bool:
+        """Whether this error is worth another call."""
+        on: Any = self.on
+        return isinstance(error, on) if _are_error_types(on) else bool(on(error))
+
+
+def _are_error_types(value: object) -> bool:
+    kinds = value if isinstance(value, tuple) else (value,)
+    return all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds)
+
+
+class CallPolicy(msgspec.Struct, frozen=True):
+    """How a function is called, for a whole job.
+
+    Attributes:
+        concurrency: the most calls in flight; 0: one at a time in each worker.
+        rate_per_s: the most calls that begin in a second; 0: no limit.
+    """
+
+    concurrency: int = 0
+    rate_per_s: float = 0.0
+    retry: Retry | None = None
+
+
+def choose_policy(
+    function: object, concurrency: object, rate: object, retry: object
+) -> CallPolicy | None:
+    """Return the policy for a user's arguments; None if the function is simply called.
+
+    Raises:
+        ConfigError: an argument is wrong; the message names it.
+    """
+    if concurrency is None and is_async(function):
+        concurrency = ASYNC_CONCURRENCY
+    if concurrency is None and rate is None and retry is None:
+        return None
+    return CallPolicy(_check_concurrency(concurrency), parse_rate(rate), _check_retry(retry))
+
+
+def is_async(function: object) -> bool:
+    """Whether this is an ``async def`` function, or an object or partial that calls one."""
+    while isinstance(function, partial):
+        function = function.func
+    candidates = (function, getattr(type(function), "__call__", None))  # noqa: B004
+    return any(
+        inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
+        for candidate in candidates
+    )
+
+
+def parse_rate(rate: object) -> float:
+    """Return the calls a second of a rate such as "600/min"; 0 for None. Raises ConfigError."""
+    if rate is None:
+        return 0.0
+    if isinstance(rate, str) and (match := _RATE.fullmatch(rate.strip().lower())):
+        calls, units, unit = float(match[1]), float(match[2] or 1), match[3]
+        if calls and units and unit != "ms":
+            seconds = _SECONDS.get(unit) or _SECONDS.get(unit.removesuffix("s"))
+            if seconds is not None:
+                return calls / (units * seconds)
+    raise ConfigError(
+        f'rate is {shown(rate)}; write calls for a time, such as "10/s", "600/min", "5000/hour" or '
+        '"100/10s"'
+    )
+
+
+def _check_concurrency(concurrency: object) -> int:
+    if concurrency is None:
+        return 0
+    if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
+        raise ConfigError(
+            f"concurrency is {shown(concurrency)}; it is the number of calls in flight, at least 1 "
+            f"and at most {CONCURRENCY_MAX:,}"
+        )
+    return concurrency
+
+
+def _check_retry(retry: object) -> Retry | None:
+    if retry is None or isinstance(retry, Retry):
+        return retry
+    if type(retry) is int:
+        return Retry(attempts=retry)
+    raise ConfigError(
+        f"retry is {shown(retry)}; write Retry(attempts=5, on=OSError), from map_reduce import Retry"
+    )

@@ -1,0 +1,1 @@
+"""Calls functions that have a concurrency, a rate or retries (``docs/design/calls.md``)."""

@@ -1,0 +1,82 @@
+"""Describes the stages whose function has a concurrency, a rate or retries (``design/calls.md``).
+
+The master divides a stage's limits among its running attempts. Each has an :class:`Allowance`, and
+reports a :class:`CallStatus`.
+"""
+
+import math
+
+import msgspec
+
+from map_reduce.messages.base import Count
+from map_reduce.messages.cache import ObjectTokens
+
+
+class CallLimits(msgspec.Struct, frozen=True, array_like=True):
+    """The limits of a stage's calls. They are stored in its job's specification.
+
+    Attributes:
+        concurrency: the most calls in flight; 0: one at a time in each worker.
+        rate_per_s: the most calls that begin in a second; 0: no limit.
+        cache_key: the key under which the cache keeps the results of calls; "" if it does not.
+    """
+
+    concurrency: Count = 0
+    rate_per_s: float = 0.0
+    cache_key: str = ""
+
+
+class Allowance(msgspec.Struct, frozen=True, array_like=True):
+    """An attempt's share of the limits. A later ``version`` replaces it, and an equal one renews
+    its lease.
+
+    Attributes:
+        calls: how many records can be in flight, including those that wait for a retry.
+        rate_per_s: infinite if there is no limit.
+        lease_s: no call begins later than this after the allowance has arrived.
+        delay_s: the first call of a worker waits this long, so that workers take turns.
+    """
+
+    version: Count = 0
+    calls: Count = 1
+    rate_per_s: float = math.inf
+    lease_s: float = math.inf
+    delay_s: float = 0.0
+
+
+class CallStatus(msgspec.Struct, frozen=True, array_like=True):
+    """The calls of a running attempt.
+
+    Attributes:
+        allowance: the one that it obeys.
+        admitted: the records that count against ``allowance.calls``. After that was lowered, they
+            can be more until enough have ended.
+        in_flight, waiting: those of them whose call runs, and that wait for the rate.
+        wanted: how many it could admit, including those that it has.
+        started, retried: all its calls so far, and those that were not the first for their record.
+        beats: grows while the attempt waits for calls, whose time limits it watches itself.
+    """
+
+    allowance: Allowance
+    admitted: Count = 0
+    in_flight: Count = 0
+    waiting: Count = 0
+    wanted: Count = 0
+    started: Count = 0
+    retried: Count = 0
+    beats: Count = 0
+
+
+class CallWork(msgspec.Struct, frozen=True, array_like=True):
+    """What a map attempt of such a stage needs.
+
+    Attributes:
+        is_repeat: whether earlier attempts can have made calls for some of its records.
+        tokens, label: as in :class:`~map_reduce.messages.cache.CacheWork`, if there is a cache.
+    """
+
+    limits: CallLimits
+    allowance: Allowance
+    is_repeat: bool = False
+    tokens: ObjectTokens = ()
+    label: str = ""
