@@ -28,6 +28,10 @@ Priority = Annotated[float, msgspec.Meta(ge=0.01, le=100.0)]
 
 Seconds = Annotated[float, msgspec.Meta(ge=0.0, le=366 * 86400.0)]
 MebiBytes = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
+ObjectTokens = tuple[tuple[str, str], ...]
+"""The classes and markers of a script, which pickles refer to by tokens that differ from run to
+run: for each, a name that is the same in every run, and its token in this run."""
+
 Count = Annotated[int, msgspec.Meta(ge=0, le=AMOUNT_MAX)]
 """A number of bytes or records, or a position among them."""
 

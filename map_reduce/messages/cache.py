@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from map_reduce.messages.base import Count
+from map_reduce.messages.base import ObjectTokens as ObjectTokens
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.stages import StageProgress
@@ -18,10 +19,6 @@ CacheKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
 EntryName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z][0-9a-z.-]{0,63}\Z")]
 """Tells the entries of one key apart."""
-
-ObjectTokens = tuple[tuple[str, str], ...]
-"""The classes and markers of a script, which pickles refer to by tokens that differ from run to
-run: for each, a name that is the same in every run, and its token in this run."""
 
 
 class CacheEntry(msgspec.Struct, frozen=True, array_like=True):

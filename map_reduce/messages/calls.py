@@ -8,8 +8,7 @@ import math
 
 import msgspec
 
-from map_reduce.messages.base import Count
-from map_reduce.messages.cache import ObjectTokens
+from map_reduce.messages.base import Count, ObjectTokens
 
 
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):
