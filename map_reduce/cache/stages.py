@@ -21,6 +21,7 @@ from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
 from map_reduce.messages import OutputPart, parts_to_splits
+from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage
 from map_reduce.readers.storage.stamps import is_unchanged
 from map_reduce.util.lazy import LazyLogger
@@ -70,7 +71,7 @@ class StageStore:
         if entry is None or (data := self.read(entry)) is None:
             return None
         try:
-            return msgspec.msgpack.decode(data, type=StoredStage)
+            return msgpack_decoder(StoredStage).decode(data)
         except msgspec.DecodeError:
             return None
 

@@ -16,7 +16,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.cache import CachedStage, ObjectTokens, StoredStage
 
-Parts = tuple[OutputPart, ...]
+OutputParts = tuple[OutputPart, ...]
 
 
 def describe_end(
@@ -60,7 +60,7 @@ def add_tally(earlier: Tally, own: Tally) -> Tally:
     return total.shown()
 
 
-def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[Parts, Parts]:
+def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[OutputParts, OutputParts]:
     """Return the output of a reused stage and its samples; nothing if no stage needs them."""
     parts = map(OutputPart, stored.counts, [b""] * len(stored.counts), cached.blocks)
     return tuple(parts), () if cached.sample is None else (OutputPart(0, b"", cached.sample),)

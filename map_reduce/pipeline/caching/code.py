@@ -20,7 +20,7 @@ from map_reduce.job import Cache
 from map_reduce.messages import derive_key
 from map_reduce.pipeline import plan
 
-Part = plan.ItemOperation | plan.StageOutput
+PlanPart = plan.ItemOperation | plan.StageOutput
 
 _NOT_FORM = ("label", "stage", "sides", "sample", "operations")
 
@@ -82,7 +82,7 @@ class _Fingerprinter:
         self._declared = fingerprint_code({}, cache)
         self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
 
-    def take(self, parts: Iterable[Part], end: str = "") -> Fingerprint:
+    def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
         """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
         functions: list[Any] = []
         form: list[object] = [end]
