@@ -393,6 +393,8 @@ def test_records_skipped_in_a_lost_output_do_not_count():
     end_map(cluster, 0, 2)
     cluster.crash(starts_of(cluster)[0].node)
     cluster.take_all()
+    end_map(cluster, 1, 0)  # a task with a lost output waits behind the others
+    end_map(cluster, 2, 0)
     end_map(cluster, 0, 3)
     assert cluster.ending is None
     assert cluster.scheduler.ledger.tally.records_skipped == 3
