@@ -203,7 +203,9 @@ def _escape(text: str, encoding: str, *, as_json: bool) -> str:
 
 
 def write_summary(job: JobControl, out: TextIO) -> None:
-    """Write the job's counters, and the records and keys that it has left out."""
+    """Write what the job has reused, its counters, and the records and keys it has left out."""
+    if reuse := job.report.cache:
+        out.write(f"map-reduce: cache: {reuse}\n")
     for name, count in sorted(job.counters.items()):
         out.write(f"map-reduce: {name}: {count:,}\n")
     if total := job.skipped_total:

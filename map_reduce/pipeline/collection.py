@@ -440,10 +440,9 @@ class Pipeline(Generic[T_co]):
         return Pipeline(self._runner, kind(name, find_user_line(), tuple(inputs), *fields), options)
 
     def _plan(self, action: str, output: plan.StageOutput) -> Planned:
-        planned = plan_pipeline(self._step, steps.Step(action, find_user_line(), ()), output)
-        if self._options.cache:
-            return planned._replace(plan=with_stored_groups(planned.plan))
-        return planned
+        step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
+        planned = plan_pipeline(self._step, step, output, is_cached=is_cached)
+        return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
 
     def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
         return self._runner.start(self._plan(action, output), self._options, name)
@@ -454,7 +453,8 @@ class Pipeline(Generic[T_co]):
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         best: list[tuple[Any, Any]] = []
-        handle = self._runner.start(plan_pipeline(last, action, output, keys), self._options)
+        planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
+        handle = self._runner.start(planned, self._options)
         try:
             for pair in handle.stream():
                 best.append(pair)

@@ -67,24 +67,35 @@ class _Flow(NamedTuple):
     def follows_batch(self) -> bool:
         return any(map(_has_batches, self.feeds))
 
+    @property
+    def calls_functions(self) -> bool:
+        operations = (operation for feed in self.feeds for operation in feed.operations)
+        return any(hasattr(operation, "function") for operation in operations)
+
 
 def plan_pipeline(
-    last: steps.Step, action: steps.Step, output: StageOutput, *operations: ItemOperation
+    last: steps.Step,
+    action: steps.Step,
+    output: StageOutput,
+    *operations: ItemOperation,
+    is_cached: bool = False,
 ) -> Planned:
     """Plan the steps up to ``last``.
 
     Args:
         action: names what is done with their items, which is ``operations`` and then ``output``.
+        is_cached: whether the run has a cache.
 
     Raises:
         ConfigError: the plan would have too many stages.
     """
     has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
-    return _Planner(last, has_limit).finish(action, output, operations)
+    return _Planner(last, has_limit, is_cached).finish(action, output, operations)
 
 
 class _Planner:
-    def __init__(self, last: steps.Step, has_limit: bool) -> None:
+    def __init__(self, last: steps.Step, has_limit: bool, is_cached: bool) -> None:
+        self._is_cached = is_cached
         self._stages: list[PlannedStage] = []
         self._sources: dict[steps.SourceFacts, int] = {}
         self._functions = 0  # how many labels were made
@@ -181,6 +192,10 @@ class _Planner:
 
     def _plan_join(self, step: steps.JoinStep, *sides: _Flow) -> _Flow:
         small = _side_to_broadcast(step)
+        if self._is_cached and small is not None:
+            # Fused with the join, their entries would depend on the other side, and on which of
+            # the two is smaller.
+            sides = tuple(self._store(side) if side.calls_functions else side for side in sides)
         first = 1 if small is None else small
         other = 1 - first
         stored = {first: self._store_side(step, first, sides[first])}

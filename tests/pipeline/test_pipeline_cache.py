@@ -87,17 +87,19 @@ def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, ho
     write(logs / "3.log", [77])
     assert run(calls, action) == (action(None), {"left": 1})
     write(small / "b", [5])
-    again = {"left": 31} if how == "left" else {}  # its items were joined as they were mapped
-    assert run(calls, action) == (action(None), {"right": 1, **again})
+    assert run(calls, action) == (action(None), {"right": 1})
 
 
-def test_a_stored_side_of_a_broadcast_join_outlasts_a_change_of_the_other(read, calls, logs):
-    def action(table):
-        left = read(logs / "*", options=CACHE).map(calls.noting("left", int)).rebalance()
-        return left.join(read(table), lambda number: number, "semi").collect()
+def test_the_smaller_side_of_a_join_can_become_the_larger_one(read, calls, logs, tmp_path):
+    def action():
+        left = read(logs / "*", options=CACHE).map(calls.noting("left", int))
+        right = read(tmp_path / "*.txt").map(calls.noting("right", int))
+        return sorted(left.join(right, lambda number: number).collect())
 
-    assert run(calls, lambda: action([1, 2])) == ([1, 2], {"left": 30})
-    assert run(calls, lambda: action([3])) == ([3], {})
+    write(tmp_path / "a.txt", [1, 77])
+    assert run(calls, action) == ([(1, 1)], {"left": 30, "right": 2})
+    write(tmp_path / "b.txt", [2, *range(100, 199)])
+    assert run(calls, action) == ([(1, 1), (2, 2)], {"right": 100})
 
 
 def summed(read, calls, logs, options=CACHE):

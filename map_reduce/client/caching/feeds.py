@@ -16,6 +16,10 @@ from map_reduce.messages.entry_names import OutputName
 ENTRY_FORMAT = 1
 """Raise this if entries change, or the partition of a key does."""
 
+_COMBINED = "stored for another reduce or combine function"
+_MOVED = "moved, and its origins or bad records name the earlier place"
+_HAS_SKIPPED = "stored without its bad records, which this run does not skip"
+
 
 class CachedFeed(NamedTuple):
     """An input of a stage, whose map outputs are cached. A job without stages has one, 0 and 0.
@@ -60,9 +64,7 @@ def choose_ranges(
         (name, entry)
         for entry in entries
         if (name := OutputName.parse(entry.name)) is not None
-        and name.combiner in combining.accepted
-        and name.place in (None, place)
-        and (skips or not name.has_skipped)
+        and not _find_obstacle(name, place, combining, skips)
     ]
 
     def preference(candidate: tuple[OutputName, CacheEntry]) -> tuple[float, ...]:
@@ -74,6 +76,23 @@ def choose_ranges(
         if not ranges or name.first >= _end(ranges[-1].last):
             ranges.append(CachedRange(name.first, name.last, entry))
     return tuple(ranges)
+
+
+def explain_unsuitable(
+    entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
+) -> str:
+    """Say why a job cannot use some entries of a split; "" if it can use all."""
+    names = filter(None, (OutputName.parse(entry.name) for entry in entries))
+    obstacles = {_find_obstacle(name, place, combining, skips) for name in names}
+    return next((text for text in (_HAS_SKIPPED, _MOVED, _COMBINED) if text in obstacles), "")
+
+
+def _find_obstacle(name: OutputName, place: str, combining: Combining, skips: bool) -> str:
+    if name.combiner not in combining.accepted:
+        return _COMBINED
+    if name.place not in (None, place):
+        return _MOVED
+    return _HAS_SKIPPED if name.has_skipped and not skips else ""
 
 
 def is_complete(ranges: Sequence[CachedRange], records: int | None) -> bool:

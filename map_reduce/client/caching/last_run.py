@@ -32,7 +32,6 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, feed: CachedFeed) -> FeedRun:
         parts = {**feed.fingerprint.parts, "the way the input is read": feed.reading}
-        parts["the combiner"] = feed.combining.tag.encode()
         files: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for content in filter(None, feed.contents):
             for name in content.files or ("",):

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.cache.store import CacheStore, EntryOwner
-from map_reduce.client.caching.feeds import CachedFeed, choose_ranges, is_complete
+from map_reduce.client.caching.feeds import (
+    CachedFeed,
+    choose_ranges,
+    explain_unsuitable,
+    is_complete,
+)
 from map_reduce.client.caching.last_run import FeedRun, load_last_run, save_run
-from map_reduce.client.caching.summary import summarize_reuse
+from map_reduce.client.caching.summary import History, summarize_reuse
 from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
 from map_reduce.messages.entry_names import OutputName
@@ -19,16 +24,21 @@ FEWER_PARTITIONS_MAX = 4
 
 
 class FoundFeed(NamedTuple):
-    """A feed with what the cache has of it, and with its last run."""
+    """A feed with what the cache has of it, and with its last run.
+
+    Attributes:
+        obstacles: by the keys of splits, why entries that they have do not suit this job.
+    """
 
     feed: CachedFeed
     cached: CachedInput
     run: FeedRun
     last_run: FeedRun | None
+    obstacles: Mapping[str, str]
 
     def summary(self, *, is_forecast: bool = False) -> str:
-        splits = self.cached.splits
-        text = summarize_reuse(self.feed, splits, self.run, self.last_run, is_forecast=is_forecast)
+        history = History(self.run, self.last_run, self.obstacles)
+        text = summarize_reuse(self.feed, self.cached.splits, history, is_forecast=is_forecast)
         return f"{self.feed.name}: {text}" if self.feed.name else text
 
     def tokens(self) -> Iterator[tuple[str, str]]:
@@ -99,6 +109,7 @@ class CacheLookup:
         keys = feed.list_keys()
         entries = self._store.find(set(filter(None, keys)))
         splits: list[CachedSplit | None] = []
+        obstacles = {}
         for content, key in zip(feed.contents, keys, strict=True):
             if content is None or key is None:
                 splits.append(None)
@@ -106,6 +117,10 @@ class CacheLookup:
             own = entries.get(key, ())
             ranges = choose_ranges(own, content.place, feed.combining, skips=self._skips)
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))
+            if len(own) > len(ranges) and not is_complete(ranges, None):
+                obstacles[key] = explain_unsuitable(
+                    own, content.place, feed.combining, skips=self._skips
+                )
         cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)
         last_run = load_last_run(self._store, self._job_name, feed)
-        return FoundFeed(feed, cached, FeedRun.of(feed), last_run)
+        return FoundFeed(feed, cached, FeedRun.of(feed), last_run, obstacles)

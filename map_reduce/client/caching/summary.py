@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.client.caching.feeds import CachedFeed, is_complete
@@ -12,6 +12,17 @@ from map_reduce.fingerprints import describe_change
 from map_reduce.messages import CachedSplit, count_split_records
 
 UNFINISHED = "not finished earlier, or no longer cached"
+
+
+class History(NamedTuple):
+    """A feed now and in its last run, and by the keys of splits why their entries do not suit."""
+
+    run: FeedRun
+    last: FeedRun | None
+    obstacles: Mapping[str, str]
+
+    def find_obstacle(self, splits: Iterable[CachedSplit]) -> str:
+        return next(filter(None, (self.obstacles.get(split.key) for split in splits)), "")
 
 
 class _Reuse(NamedTuple):
@@ -30,8 +41,7 @@ class _Reuse(NamedTuple):
 def summarize_reuse(
     feed: CachedFeed,
     splits: Sequence[CachedSplit | None],
-    run: FeedRun,
-    last: FeedRun | None,
+    history: History,
     *,
     is_forecast: bool = False,
 ) -> str:
@@ -40,13 +50,16 @@ def summarize_reuse(
         return "the input is empty"
     if not any(splits):
         return "mapping everything: a later run cannot recognise this input"
+    run, last, _ = history
     if not any(split.ranges for split in filter(None, splits)):
+        if obstacle := history.find_obstacle(filter(None, splits)):
+            return f"mapping everything again: it was {obstacle}"
         if last is None or last.files.keys().isdisjoint(run.files):
             return "mapping everything: it is not in the cache yet"
         if change := describe_change(last.parts, run.parts):
             return f"mapping everything again: {change}"
     has_files = any(content.files for content in filter(None, feed.contents))
-    reuse = (_count_files if has_files else _count_items)(feed, splits, run, last)
+    reuse = (_count_files if has_files else _count_items)(feed, splits, history)
     reused, mapped = ("would reuse", "would map") if is_forecast else ("reused", "mapped")
     missing = reuse.reasons.total()
     total = reuse.reused + missing
@@ -55,6 +68,8 @@ def summarize_reuse(
         return f"{text}; {mapped} nothing"
     counted = (f"{count:,} {reason}" for reason, count in reuse.reasons.most_common())
     reasons = ", ".join(reuse.reasons) if len(reuse.reasons) == 1 else "; ".join(counted)
+    if reuse.in_part == total == 1:
+        return f"{reused} a part of the file; {mapped} the rest ({reasons})"
     text += f"; {mapped} {missing:,} ({reasons})"
     if reuse.in_part:
         text += f", {'' if reuse.in_part == missing else f'{reuse.in_part:,} of them '}only in part"
@@ -62,7 +77,7 @@ def summarize_reuse(
 
 
 def _count_files(
-    feed: CachedFeed, splits: Sequence[CachedSplit | None], run: FeedRun, last: FeedRun | None
+    feed: CachedFeed, splits: Sequence[CachedSplit | None], history: History
 ) -> _Reuse:
     of_file: defaultdict[str, list[CachedSplit]] = defaultdict(list)
     reasons: Counter[str] = Counter()
@@ -78,14 +93,14 @@ def _count_files(
             reused += 1
         else:
             in_part += any(split.ranges for split in own)
-            reasons[_reason(encode_name(name), run, last)] += 1
+            reasons[history.find_obstacle(own) or _reason(encode_name(name), history)] += 1
     return _Reuse("file", reused, reasons, in_part)
 
 
 def _count_items(
-    feed: CachedFeed, splits: Sequence[CachedSplit | None], run: FeedRun, last: FeedRun | None
+    feed: CachedFeed, splits: Sequence[CachedSplit | None], history: History
 ) -> _Reuse:
-    known = set() if last is None else set(last.files.get(b"", ()))
+    known = set() if history.last is None else set(history.last.files.get(b"", ()))
     reasons: Counter[str] = Counter()
     reused = 0
     for source, content, split in zip(feed.splits, feed.contents, splits, strict=True):
@@ -96,12 +111,13 @@ def _count_items(
         own = sum((count if part.last is None else part.last) - part.first for part in split.ranges)
         reused += own
         reason = UNFINISHED if content.digest in known else "new or changed, or near such items"
-        reasons[reason] += count - own
+        reasons[history.find_obstacle([split]) or reason] += count - own
     return _Reuse("item", reused, +reasons)
 
 
-def _reason(name: bytes, run: FeedRun, last: FeedRun | None) -> str:
+def _reason(name: bytes, history: History) -> str:
     """Say why a file is not in the cache as a whole."""
+    run, last, _ = history
     if last is None or name not in last.files:
         return "new"
     return UNFINISHED if last.files[name] == run.files[name] else "changed"
