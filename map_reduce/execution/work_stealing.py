@@ -250,6 +250,14 @@ class RecordWindow:
         if now_s - self._start_s >= self._piece_s:
             self.end_piece()
 
+    def ends_before(self, number: int) -> bool:
+        """Whether a piece that is mapped without :meth:`parts` ends before this record. It does
+        if its time is over."""
+        with self._lock:
+            if time.monotonic() - self._created_s >= self._piece_s:
+                self._last = number
+            return self._last == number
+
     def _take_unbegun(self, part: RecordRange) -> int:
         """End the window before the records that have not begun. Returns the position of the first
         one in the batch that was read. Call with the lock held."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+from collections import Counter
 from itertools import pairwise
 
 import pytest
@@ -9,7 +11,7 @@ from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce import counter, origin, reducers
+from map_reduce import counter, maps, origin, reducers
 from map_reduce.client.caching.combiners import Combining
 from map_reduce.client.caching.feeds import choose_ranges
 from map_reduce.execution import batches
@@ -29,6 +31,7 @@ from map_reduce.messages import (
     Skipping,
     TextFormat,
 )
+from map_reduce.messages.entry_names import OutputName
 from map_reduce.messages.local_files import LocalInput
 
 KEY = "0" * 32
@@ -142,6 +145,26 @@ def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch
     assert len(cache.entries) > 10
     assert len(reads) == 1
     assert cache.outputs[0].counts.bytes_in == status.st_size
+
+
+@pytest.mark.parametrize("cuts", [(), (7, 1500)])
+def test_ready_made_counts_of_a_packed_file_are_stored_in_pieces(tmp_path, monkeypatch, cuts):
+    text = "".join(f"{number % 7} {'x' * 999}\r\n\n" for number in range(3000)) + "end"
+    path = tmp_path / "lines.gz"
+    path.write_bytes(gzip.compress(text.encode(), 1))
+    size, modified_ns = path.stat().st_size, path.stat().st_mtime_ns
+    cache = Runs(tmp_path, FileText(str(path), 0, size, 0, size, modified_ns, TextFormat()))
+    monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
+    functions, expected = assemble_functions(maps.words, reducers.sum, None), Counter(text.split())
+    assert cache.run(functions) == expected
+    assert cache.outputs[0].counts.records_in == 6001
+    combining = Combining(tuple({OutputName.parse(name).combiner for name in cache.entries}))
+    ranges = cache.ranges(combining=combining)
+    assert len(ranges) > 2
+    for kept in (ranges[:1], ranges[1:2], ranges[::2], ranges):
+        assert cache.run(functions, cuts, ranges=kept) == expected
+    monkeypatch.setattr(map_task, "has_text_fast_path", lambda functions: False)
+    assert cache.run(functions, cuts, ranges=ranges[::2]) == expected
 
 
 def test_pieces_before_a_failed_record_are_kept(tmp_path):

@@ -14,6 +14,8 @@ from map_reduce import Cache, Options, ServerInterface, counter, origin, reducer
 from map_reduce.errors import BadRecordsError, FunctionError, MapError
 from map_reduce.testing import ChaosCluster
 
+pytestmark = pytest.mark.long
+
 CACHE = Options(cache=True)
 SKIP = Options(cache=True, on_bad_record="skip:5")
 
@@ -69,7 +71,6 @@ def test_only_a_new_file_is_mapped(read, calls, logs, ending):
     assert run(calls, action) == (action(None), {"parse": 2})
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("how", ["left", "outer"])
 def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, how):
     small = tmp_path / "small"
@@ -335,7 +336,6 @@ with ServerInterface(slots=int(sys.argv[1]), quiet=True) as server:
 """
 
 
-@pytest.mark.long
 def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, tmp_path):
     def script(*arguments, text=SCRIPT):
         (tmp_path / "job.py").write_text(text)
@@ -351,7 +351,6 @@ def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, t
     assert script("1", text=f"# a comment\n{SCRIPT}") == set()
 
 
-@pytest.mark.long
 def test_a_ring_serves_the_stages_of_one_client_to_the_next(calls, logs):
     def action(function):
         with ring.server() as server:

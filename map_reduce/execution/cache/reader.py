@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from map_reduce.execution.batches import Batch
+from map_reduce.execution.batches import Batch, TextChunk
+from map_reduce.execution.work_stealing import RecordWindow
 
 
 class ResumingReader:
@@ -17,6 +18,40 @@ class ResumingReader:
         self._current: Batch | None = None  # the last batch that was read
         self._records_before = 0  # that batch
         self._bytes_before = 0
+        self._chunks: Iterator[TextChunk | None] | None = None
+        self._text_records = self._text_bytes = 0  # in the chunks that were read
+
+    @property
+    def has_read_batches(self) -> bool:
+        """If so, :meth:`read_text` must not be called any more."""
+        return self._first >= 0
+
+    def read_text(
+        self, first: int, window: RecordWindow, chunks: Iterator[TextChunk | None]
+    ) -> Iterator[TextChunk | None]:
+        """Yield the text of a piece, and None if it does not consist of whole chunks.
+
+        Args:
+            chunks: those of the whole split. Only the first piece reads its own.
+        """
+        self._chunks = self._chunks or chunks
+        bytes_before = self._text_bytes
+        for chunk in self._chunks:
+            if chunk is None:
+                yield None
+                return
+            start = self._text_records
+            self._text_records = end = start + chunk.lines
+            self._text_bytes = chunk.bytes_in
+            if end <= first:
+                bytes_before = chunk.bytes_in
+            elif start < first or (window.last is not None and end > window.last):
+                yield None
+                return
+            else:
+                yield chunk._replace(bytes_in=chunk.bytes_in - bytes_before)
+                if window.ends_before(end):
+                    return
 
     def read(
         self, first: int, mode: object, open_batches: Callable[[], Iterator[Batch]]

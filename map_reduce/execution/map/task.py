@@ -118,7 +118,8 @@ class MapPhase:
     def _can_count_text(self) -> bool:
         work, functions = self._work, self._functions
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
-        if is_part or self._note is not None:
+        needs_batches = is_part if self._reader is None else self._reader.has_read_batches
+        if needs_batches or self._note is not None:
             return False
         return may_add_up(functions, work) and has_text_fast_path(functions)
 
@@ -126,7 +127,10 @@ class MapPhase:
         functions, context = self._functions, self._new_context()
         collector = SumTableCollector(context, counts=isinstance(functions.map, CountingMap))
         counter = TextCounter(functions, collector, self._spiller, self._tracker)
-        counter.run(as_reading(read_text_chunks(self._work.split, self._block)))
+        chunks = read_text_chunks(self._work.split, self._block)
+        if self._reader is not None and isinstance(self._work, MapWork):
+            chunks = self._reader.read_text(self._work.first, self._tracker.window, chunks)
+        counter.run(as_reading(chunks))
         return MappedSplit(collector.finish(), counter.records, counter.bytes_in)
 
     def _map_fast(self) -> MappedSplit:
