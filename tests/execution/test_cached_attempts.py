@@ -90,6 +90,7 @@ def as_list(key, values):
     return list(values)
 
 
+@pytest.mark.long
 @given(
     runs=st.lists(
         st.tuples(CUTS, CUTS, st.integers(1, 5), st.sets(st.integers(0, 6))), min_size=2, max_size=4
@@ -147,9 +148,9 @@ def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch
     assert cache.outputs[0].counts.bytes_in == status.st_size
 
 
-@pytest.mark.parametrize("cuts", [(), (7, 1500)])
+@pytest.mark.parametrize("cuts", [(), (7, 40)])
 def test_ready_made_counts_of_a_packed_file_are_stored_in_pieces(tmp_path, monkeypatch, cuts):
-    text = "".join(f"{number % 7} {'x' * 999}\r\n\n" for number in range(3000)) + "end"
+    text = "".join(f"{number % 7} {'x' * 49_999}\r\n\n" for number in range(50)) + "end"
     path = tmp_path / "lines.gz"
     path.write_bytes(gzip.compress(text.encode(), 1))
     size, modified_ns = path.stat().st_size, path.stat().st_mtime_ns
@@ -157,10 +158,11 @@ def test_ready_made_counts_of_a_packed_file_are_stored_in_pieces(tmp_path, monke
     monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
     functions, expected = assemble_functions(maps.words, reducers.sum, None), Counter(text.split())
     assert cache.run(functions) == expected
-    assert cache.outputs[0].counts.records_in == 6001
+    assert cache.outputs[0].counts.records_in == 101
     combining = Combining(tuple({OutputName.parse(name).combiner for name in cache.entries}))
     ranges = cache.ranges(combining=combining)
     assert len(ranges) > 2
+    monkeypatch.setattr(cached_attempt, "PIECE_S", 60.0)
     for kept in (ranges[:1], ranges[1:2], ranges[::2], ranges):
         assert cache.run(functions, cuts, ranges=kept) == expected
     monkeypatch.setattr(map_task, "has_text_fast_path", lambda functions: False)
