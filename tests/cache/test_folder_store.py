@@ -134,6 +134,7 @@ assert hits
 
 
 @pytest.mark.long
+@pytest.mark.long
 def test_two_processes_store_fetch_and_evict_at_once(folder):
     commands = [[sys.executable, "-c", CHURN, folder, folder.parent / name] for name in "ab"]
     with ThreadPoolExecutor(2) as threads:

@@ -351,7 +351,7 @@ def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, t
     assert script("1", text=f"# a comment\n{SCRIPT}") == set()
 
 
-def test_a_ring_serves_the_stages_of_one_client_to_the_next(calls, logs):
+def test_a_ring_serves_the_next_client_even_just_after_a_death(calls, logs):
     def action(function):
         with ring.server() as server:
             sums = summed(server.read, calls, logs)
@@ -363,4 +363,5 @@ def test_a_ring_serves_the_stages_of_one_client_to_the_next(calls, logs):
     with ChaosCluster(2) as ring:
         assert run(calls, lambda: action(len))[1] == {"parse": 30, "add": 4, "later": 4}
         assert run(calls, lambda: action(len)) == ([2] * 4, {})
+        ring.kill(ring.running[-1])  # the other one still takes it for a member
         assert run(calls, lambda: action(lambda row: row[0][1])) == (sorted(totals), {"later": 4})

@@ -237,22 +237,31 @@ class InputSplitter:
         else:
             plan = file_splits.plan_file_splits(files, self._slots, numbered=self._numbered)
             contents = ()
-        members = self._access.with_retries(self._access.members)
-        if all(self._can_read_files(member, plan.stamps) for member in members):
+        if readers := self._find_readers(plan.stamps):
             splits = (*plan.splits, *_unread_splits(plan.unread))
             contents = self._one_for_each(splits, contents)
-            return SplitInput(splits, members, plan.total_bytes, contents=contents)
+            return SplitInput(splits, readers, plan.total_bytes, contents=contents)
         self._check()
         return self._split_source(self._store_files(files))
+
+    def _find_readers(self, stamps: tuple[FileStamp, ...]) -> tuple[Member, ...]:
+        """Return the nodes that read the files themselves; none if the files have to be sent."""
+        readers = []
+        for member in self._access.with_retries(self._access.members):
+            try:
+                if not self._can_read_files(member, stamps):
+                    return ()
+                readers.append(member)
+            except ClusterError:
+                # Files that are sent have other splits, so a node's death would cost all entries.
+                if not self._stable:
+                    return ()
+        return tuple(readers)
 
     def _can_read_files(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
-            try:
-                reply = self._access.peers.request(member.address, message, FilesSeen)
-            except ClusterError:
-                return False
-            if not reply.all_seen:
+            if not self._access.peers.request(member.address, message, FilesSeen).all_seen:
                 return False
         return True
 
