@@ -188,6 +188,12 @@ def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSour
     return _origin_sources.bind(source)
 
 
+def serve_call(counts: dict[str, int], source: OriginSource) -> None:
+    """Give the current context counts and an origin of its own, for a call that runs beside others."""
+    _counts.of_call.set(counts)
+    _origin_sources.of_call.set(source)
+
+
 class TaskFunction(NamedTuple):
     """A map or reduce function that was set up for a single task.
 

@@ -84,6 +84,11 @@ def ignore_change(name: str) -> None:
     """Do nothing: the default callback of a store."""
 
 
+def list_blocks(store: BlockStore, prefix: str) -> list[BlockRef]:
+    """Return those of a store's ``refs`` whose names have this prefix. It looks at all of them."""
+    return [ref for ref in store.refs() if ref.name.startswith(prefix)]
+
+
 def has_digest(ref: BlockRef) -> bool:
     """Whether a stored block has a digest to compare its bytes with."""
     return ref.digest not in (b"", UNCHECKED)

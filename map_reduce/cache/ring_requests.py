@@ -15,6 +15,7 @@ from map_reduce.messages import (
     DeleteCacheGroups,
     Done,
     FindCached,
+    FindJournals,
     ListCacheGroups,
     Message,
 )
@@ -49,6 +50,11 @@ class CacheRequests:
             answers = self._pages(members, request, CachedBlocks)
             members = list(answers)
             yield from (ref for pages in answers.values() for page in pages for ref in page.rows)
+
+    def find_journals(self, prefix: str) -> Iterator[BlockRef]:
+        """Yield the journals of calls whose names begin like this, once for each copy."""
+        answers = self._pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
+        return (ref for pages in answers.values() for page in pages for ref in page.rows)
 
     def groups(self) -> dict[Member, list[CacheGroups]]:
         """Return the groups of each member that answers."""

@@ -9,17 +9,19 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.store import BlockStore, list_blocks
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import SHARE_AFTER_EVICTION
 from map_reduce.messages import (
     CACHE_ROWS_MAX,
+    CachedBlocks,
     CacheGroups,
     DeleteCacheGroups,
     Done,
     EndedJob,
     FindCached,
+    FindJournals,
     ListCacheGroups,
     Message,
     No,
@@ -52,6 +54,7 @@ class CacheService:
         limit_mb: int,
         data_folder: Path | None,
     ) -> None:
+        self._store = store
         self._requests = requests
         self._delete = delete
         self._shortage = shortage
@@ -65,6 +68,7 @@ class CacheService:
         """Return the handler of each request about the cache."""
         return {
             FindCached: lambda message: self._index.find(message, time.time()),
+            FindJournals: self._find_journals,
             ListCacheGroups: self._list_groups,
             DeleteCacheGroups: self._delete_groups,
         }
@@ -76,6 +80,10 @@ class CacheService:
         if self._saved_uses != self._index.uses:
             self._saved_uses = self._index.uses
             self._save_uses()
+
+    def _find_journals(self, message: FindJournals) -> CachedBlocks:
+        rest = list_blocks(self._store, message.prefix)[message.skip :]
+        return CachedBlocks(tuple(rest[:CACHE_ROWS_MAX]), len(rest) > CACHE_ROWS_MAX)
 
     def _list_groups(self, message: ListCacheGroups) -> CacheGroups:
         rest = self._index.groups()[message.skip :]

@@ -6,6 +6,7 @@ this code itself has a defect.
     order ── MapWork ────▶ read ─▶ map ─▶ group ─▶ combine ─▶ segments in the output file
                            or, in a stage without a shuffle: read ─▶ map ─▶ results
                            with a cache: piece by piece (``cache/attempt.py``)
+                           with limits for calls: these run ahead of map (``calls/attempt.py``)
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
                            others, as MapWork
@@ -86,7 +87,9 @@ from map_reduce.util.record_clock import using_clock_pause
 if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
-else:  # only for jobs with a cache
+    from map_reduce.execution.calls import attempt as call_attempt
+else:  # only for jobs with a cache, or with limits for calls
+    call_attempt = LazyModule("map_reduce.execution.calls.attempt")
     cached_attempt = LazyModule("map_reduce.execution.cache.attempt")
     cached_reader = LazyModule("map_reduce.execution.cache.reader")
 
@@ -201,6 +204,11 @@ class _Attempt:
         self._bad_records: BadRecordFilter | None = None
         self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
         self._reader: cached_reader.ResumingReader | None = None  # if it maps piece by piece
+        self._calls: call_attempt.AttemptCalls | None = None
+        if isinstance(order.work, MapWork) and functions.managed is not None:
+            self._calls = call_attempt.AttemptCalls(
+                order, local, output, tracker, functions.managed
+            )
         self._work = order.work
         self._local = local
         self._output = output
@@ -211,11 +219,23 @@ class _Attempt:
 
     def run(self) -> tuple[Outcome, Path | None]:
         work = self._work
-        is_cached = isinstance(work, MapWork) and work.cache is not None
-        result = self._run_cached() if is_cached else self._run_at_once()
+        if self._calls is not None:
+            result = self._run_with_calls(self._calls)
+        elif isinstance(work, MapWork) and work.cache is not None:
+            result = self._run_cached()
+        else:
+            result = self._run_at_once()
         if self._doubts is not None:
             self._doubts.check()
         return result
+
+    def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
+        """Map in a single pass, since each outcome of a call can be taken only once."""
+        with calls.running():
+            skipping = self._skipping
+            output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
+        assert isinstance(output, MapOutput)
+        return replace(output, counts=calls.add_counts(output.counts)), path
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
         assert isinstance(self._work, MapWork)
@@ -290,6 +310,7 @@ class _Attempt:
             pickling=pickling,
             doubts=self._doubts,
             on_unsettled=return_none if self._reader is None else self._tracker.window.end_piece,
+            on_failure=None if self._calls is None else self._calls.note_failure,
         )
         return self._run()
 

@@ -36,6 +36,7 @@ class BadRecordFilter:
         pickling: whether to check that all results of user code pickle.
         doubts: those of the attempt, which can have several filters, one after another.
         on_unsettled: called for a record that has failed for a reason that can pass.
+        on_failure: sees each failure of a record first, and can mark it as final or raise.
 
     Attributes:
         settled: the tally as it was before the last such record, without counters.
@@ -49,11 +50,13 @@ class BadRecordFilter:
         pickling: bool,
         doubts: DoubtfulRecords | None = None,
         on_unsettled: Callable[[], None] = lambda: None,
+        on_failure: Callable[[UserCodeFailure], None] | None = None,
     ) -> None:
         self.pickling = pickling
         self.doubts = doubts or DoubtfulRecords(skipping)
         self.settled: Tally | None = None
         self._on_unsettled = on_unsettled
+        self._on_failure = on_failure
         self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
         self._counters = counters
@@ -96,9 +99,11 @@ class BadRecordFilter:
         """Leave out a record or key that has failed, or raise the error if that would not help."""
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
-        if failure.fault is not Fault.RECORD:
+        if self._on_failure is not None:
+            self._on_failure(failure)
+        if failure.is_final or failure.fault is not Fault.RECORD:
             self._note_unsettled()
-        if self.doubts.is_bad((phase, record), failure.fault, failure):
+        if failure.is_final or self.doubts.is_bad((phase, record), failure.fault, failure):
             self.skip(phase, failure.bad_record())
 
     def is_bad_file(self, path: str, error: InputError) -> bool:

@@ -105,6 +105,7 @@ class UserCodeFailure(Exception):
         self.location = location
         self.unpicklable = unpicklable
         self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
+        self.is_final = False  # the function was called for the record as often as the job wants
 
     def name_step(self, step: StepLabel | None) -> None:
         """Say in which step of a pipeline this has happened, unless that is known already."""
@@ -163,7 +164,7 @@ class UserCodeFailure(Exception):
             position = -1 if fault is Fault.NODE else self.location.position
             suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
-        retry = fault is not Fault.RECORD or not self.is_certain
+        retry = not self.is_final and (fault is not Fault.RECORD or not self.is_certain)
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:

@@ -204,6 +204,11 @@ class RecordWindow:
             part = self._part
             return 0 if part is None else len(part.batch.values) - length_hint(self._left) - 1
 
+    def record_number(self) -> int:
+        """The number of the last record taken, in the split."""
+        assert self._part is not None
+        return self._part.number + self.position()
+
     def leave(self) -> tuple[int, int]:
         """End the part. Returns how many of its records were given back, and the bytes read up to
         there."""

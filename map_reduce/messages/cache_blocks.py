@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from map_reduce.messages.base import ClientRequest, Count, Response
+from map_reduce.messages.base import ClientRequest, Count, NodeRequest, Response
 from map_reduce.messages.splits import BlockRef
 
 CACHE_KEYS_MAX = 4096
@@ -24,6 +24,13 @@ class FindCached(ClientRequest, frozen=True):
     """Ask which entries of these keys a node holds, and note that they are used. -> CachedBlocks"""
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=CACHE_KEYS_MAX)]
+    skip: Count = 0
+
+
+class FindJournals(NodeRequest, frozen=True):
+    """Ask which journals of calls with this prefix a node holds. -> CachedBlocks"""
+
+    prefix: str
     skip: Count = 0
 
 

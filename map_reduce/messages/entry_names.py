@@ -52,3 +52,14 @@ class OutputName(NamedTuple):
         first, last, partitions, combiner, skipped, place = match.groups()
         end = None if last == "end" else int(last)
         return cls(int(first), end, int(partitions), combiner or "", bool(skipped), place)
+
+
+def journal_name(first: int, last: int, unique: str) -> str:
+    """The name of a journal with outcomes of calls for some of the records first … last - 1."""
+    return f"{first}-{last}-{unique}"
+
+
+def journal_records(name: str) -> tuple[int, int]:
+    """The numbers ``first`` and ``last`` in a :func:`journal_name`."""
+    first, last, _ = name.split("-")
+    return int(first), int(last)

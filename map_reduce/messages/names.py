@@ -56,7 +56,7 @@ def of_job(job_id: str) -> str:
 
 def temporary_prefixes(job_id: str) -> tuple[str, ...]:
     """The prefixes of blocks that are useless once a job has ended."""
-    return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions")
+    return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions", f"{job_id}/calls/")
 
 
 def job_of(name: str) -> str:
@@ -77,7 +77,9 @@ def is_temporary(name: str) -> bool:
 def is_task_output(name: str) -> bool:
     """Whether only nodes store such a block."""
     job_id = job_of(name)
-    return name.startswith((f"{job_id}/map/", f"{job_id}/result/", f"{job_id}/parts/"))
+    return name.startswith(
+        tuple(f"{job_id}/{kind}/" for kind in ("map", "result", "parts", "calls"))
+    )
 
 
 def specification(job_id: str) -> str:
@@ -109,6 +111,11 @@ def map_outputs(job_id: str) -> str:
 
 def map_output(attempt: AttemptId) -> str:
     return f"{attempt.job_id}/map/{attempt_suffix(attempt)}"
+
+
+def journals(attempt: AttemptId) -> str:
+    """The prefix of the journals of calls for an attempt's split."""
+    return f"{attempt.job_id}/calls/{attempt.stage}-{attempt.task}/"
 
 
 def result(attempt: AttemptId, choice: int = 0) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -15,7 +16,9 @@ from map_reduce.util.user_folders import cache_folder
 if TYPE_CHECKING:
     from map_reduce.cache.ring_requests import CacheRequests
     from map_reduce.cache.store import CacheStore, EntryOwner, ManagedStore
+    from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.master.context import EndedStage
+    from map_reduce.messages import BlockRef
     from map_reduce.messages.cache import CacheEntry
 
 GROUPS_MIN = 16
@@ -60,6 +63,20 @@ def store_stage(cache: CacheStore, blocks: RingBlocks, scratch: Path, stage: End
     output, owner = (stage.end.parts, stage.end.samples), EntryOwner(stage.job_id, stage.job_name)
     store = StageStore(cache, scratch)
     store.put(stage.cached, stage.stored, output, blocks, owner, stage.is_wanted)
+
+
+def lazy_journals(
+    blocks: RingBlocks, list_blocks: Callable[[str], Iterable[BlockRef]], cache: CacheStore
+) -> Callable[[], CallJournals]:
+    """Return a function that returns the node's journals of calls."""
+
+    @functools.cache
+    def open_journals() -> CallJournals:
+        from map_reduce.jobs.executor.call_journals import CallJournals  # late: as above
+
+        return CallJournals(blocks, list_blocks, cache)
+
+    return open_journals
 
 
 class LazyCache:

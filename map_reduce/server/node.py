@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, cast
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.service import BlockBalancer, RingBlocks
+from map_reduce.blocks.store import list_blocks
 from map_reduce.errors import (
     ClusterError,
 )
@@ -86,7 +87,13 @@ from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.server.cache import LazyCache, open_folder_cache, open_ring_cache, store_stage
+from map_reduce.server.cache import (
+    LazyCache,
+    lazy_journals,
+    open_folder_cache,
+    open_ring_cache,
+    store_stage,
+)
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import block_handlers, record_handlers
@@ -267,6 +274,9 @@ class Node:
         self._cache_service: CacheService | None = None
         if self._alone:
             self.cache = LazyCache(partial(open_folder_cache, config))
+            self._journals = lazy_journals(
+                self.blocks, partial(list_blocks, self._store), self.cache
+            )
             return
         from map_reduce.cache.ring_requests import CacheRequests  # late: see _build
         from map_reduce.cache.ring_service import CacheService
@@ -284,6 +294,7 @@ class Node:
         ring = requests, self.peers, self._ring.locate, self.blocks
         replicas, limit_mb = self.cluster.replicas, config.cache_mb_max
         self.cache = LazyCache(lambda: open_ring_cache(*ring, replicas=replicas, limit_mb=limit_mb))
+        self._journals = lazy_journals(self.blocks, requests.find_journals, self.cache)
 
     def _build_executor(self, scratch: ScratchFolder, alone: bool) -> None:
         """Make the part that runs attempts on this node."""
@@ -305,6 +316,7 @@ class Node:
                 wanted,
                 self._clock.now_s,
                 cache=self.cache,
+                journals=self._journals,
                 shuffles=self._remote_workers is None,
             ),
             pool=self._pool,
@@ -329,6 +341,7 @@ class Node:
                 printed=self.outputs, totals=self._done, on_verdict=self.changes.note
             ),
             cache=self.cache,
+            journals=self._journals,
             restored=open_restored_jobs(config.data_folder, self._store, self._clock.now_s),
         )
         self._closers.callback(self._attempts.close)

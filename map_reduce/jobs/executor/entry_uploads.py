@@ -1,4 +1,4 @@
-"""Puts the entries that a running attempt makes into the cache."""
+"""Stores the files that an attempt makes while it runs: entries of the cache, and journals."""
 
 from __future__ import annotations
 
@@ -7,23 +7,19 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.jobs.steps import Driver, ThreadGroup, as_steps
-from map_reduce.messages import CacheWork
 
 
 class EntryUploads:
-    """The entries of one attempt that are on their way into the cache.
+    """The entries of one attempt that are being stored. ``put`` takes a name and a file.
 
     The attempt's end is reported after them. Otherwise its job, and with that a node in a script,
     could end before they are stored.
     """
 
-    def __init__(self, store: CacheStore, driver: Driver, job_id: str, work: CacheWork) -> None:
-        self._store = store
+    def __init__(self, driver: Driver, put: Callable[[str, Path], object]) -> None:
         self._driver = driver
-        self._key = work.split.key
-        self._owner = EntryOwner(job_id, work.label)
+        self._store = put
         self._lock = threading.Lock()
         self._pending = 0
         self._then: Callable[[], None] | None = None
@@ -44,7 +40,7 @@ class EntryUploads:
 
     def _put(self, name: str, path: Path) -> None:
         try:
-            self._store.put(self._key, name, path, self._owner)
+            self._store(name, path)
         finally:
             with self._lock:
                 self._pending -= 1

@@ -37,7 +37,6 @@ from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     AdoptJob,
     Answer,
-    CacheWork,
     CheckFunctions,
     DeleteStageData,
     Done,
@@ -68,10 +67,13 @@ from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
+    from map_reduce.cache import store as cache_store
     from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor import entry_uploads
+    from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.restored import RestoredJobs
-else:  # only for jobs with a cache
+else:  # only for jobs with a cache, or with limits for calls
+    cache_store = LazyModule("map_reduce.cache.store")
     entry_uploads = LazyModule("map_reduce.jobs.executor.entry_uploads")
 
 log = LazyLogger(__name__)
@@ -113,6 +115,7 @@ class Executor:
         driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
         fetching: creates the object that fetches inputs.
         cache: for jobs that use one.
+        journals: returns those of calls, for jobs that have any.
         restored: keeps work over restarts, if the node has a data folder.
     """
 
@@ -129,9 +132,11 @@ class Executor:
         settings: ExecutorSettings,
         observers: ExecutorObservers | None = None,
         cache: CacheStore | None = None,
+        journals: Callable[[], CallJournals] | None = None,
         restored: RestoredJobs | None = None,
     ) -> None:
         self._cache = cache
+        self._journals = journals
         observers = observers or ExecutorObservers()
         self._me = me
         self._driver = driver
@@ -273,7 +278,7 @@ class Executor:
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
-        if order.side_inputs or ((cache := _cache_work(order)) and cache.split.ranges):
+        if order.side_inputs or (isinstance(work, MapWork) and _reads_earlier_work(work)):
             return None
         if order.functions.ref is None:
             return LocalInput()
@@ -307,15 +312,26 @@ class Executor:
             wrote = partial(self._printed.add, order.attempt.job_id)
             local = local._replace(digests=self._outputs.digests)
             assignment = Assignment(order, local, ended, gave_back, wrote)
-            if self._cache is not None and (cache := _cache_work(order)) is not None:
-                job_id = order.attempt.job_id
-                uploads = entry_uploads.EntryUploads(self._cache, self._driver, job_id, cache)
+            if (put := self._entry_storer(order)) is not None:
+                uploads = entry_uploads.EntryUploads(self._driver, put)
                 assignment.made_entry = uploads.add
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
             self._pool.submit(assignment)
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
+
+    def _entry_storer(self, order: StartAttempt) -> Callable[[str, Path], object] | None:
+        """Return what stores the files that an attempt hands over while it runs, if it has any."""
+        work, store = order.work, self._cache
+        if not isinstance(work, MapWork):
+            return None
+        if work.calls is not None and self._journals is not None:
+            return partial(self._journals().put, order.attempt, work.calls)
+        if work.cache is None or store is None:
+            return None
+        owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
+        return partial(store.put, work.cache.split.key, owner=owner)
 
     def _finish(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[None]:
         """Store the output of an ended attempt, and report its end."""
@@ -345,5 +361,7 @@ class Executor:
         self._reporter.close()
 
 
-def _cache_work(order: StartAttempt) -> CacheWork | None:
-    return order.work.cache if isinstance(order.work, MapWork) else None
+def _reads_earlier_work(work: MapWork) -> bool:
+    if work.calls is not None:
+        return work.calls.is_repeat or bool(work.calls.limits.cache_key)
+    return work.cache is not None and bool(work.cache.split.ranges)

@@ -43,6 +43,7 @@ from map_reduce.util.scratch import remove
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
+    from map_reduce.jobs.executor.call_journals import CallJournals
 
 log = LazyLogger(__name__)
 
@@ -81,6 +82,7 @@ class NodeInputFetcher:
         wanted: whether an attempt is still wanted.
         now_s: monotonic seconds.
         cache: for jobs that use one.
+        journals: returns those of calls, for jobs that have any.
         shuffles: whether to fetch map outputs too; otherwise the workers have them.
     """
 
@@ -95,9 +97,11 @@ class NodeInputFetcher:
         now_s: Callable[[], float],
         *,
         cache: CacheStore | None = None,
+        journals: Callable[[], CallJournals] | None = None,
         shuffles: bool = True,
     ) -> None:
         self._cache = cache
+        self._journals = journals
         self._shuffles = shuffles
         self._blocks = blocks
         self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
@@ -175,7 +179,21 @@ class NodeInputFetcher:
     def _fetch(self, order: StartAttempt) -> LocalInput:
         side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
         entries = tuple(self._fetch_entries(order))
-        return self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        local = self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        return self._with_journals(order, local)
+
+    def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
+        """Add the outcomes of calls that earlier attempts and earlier runs have made."""
+        work, attempt = order.work, order.attempt
+        if not isinstance(work, MapWork) or work.calls is None or self._journals is None:
+            return local
+        journals, folder = self._journals(), self._make_folder(order)
+        if work.calls.is_repeat:
+            local = local._replace(journals=journals.fetch(attempt, work, folder))
+        if key := work.calls.limits.cache_key:
+            shared = self._job_folder(attempt.job_id) / f"calls-of-{attempt.stage}"
+            local = local._replace(cached_calls=journals.fetch_cached(key, shared))
+        return local
 
     def _fetch_entries(self, order: StartAttempt) -> Iterator[Path | None]:
         """Yield a file for each entry of the cache that begins within the attempt's records."""

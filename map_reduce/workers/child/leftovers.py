@@ -30,14 +30,18 @@ class Leftovers:
         self._streams = [file_identity(descriptor) for descriptor in range(3)]
         self._descriptor = _lowest_free_descriptor()
 
-    def reason_to_recycle(self) -> str:
-        """Why the process must be replaced, or "". Called between two tasks."""
+    def reason_to_recycle(self, concurrency: int = 0) -> str:
+        """Why the process must be replaced, or "". Called between two tasks.
+
+        Args:
+            concurrency: of the task's calls. Each can keep a thread and a connection.
+        """
         signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
         if [file_identity(descriptor) for descriptor in range(3)] != self._streams:
             return "standard input, output or error was closed or replaced"
-        if _lowest_free_descriptor() > self._descriptor + FILES_MAX:
+        if _lowest_free_descriptor() > self._descriptor + FILES_MAX + concurrency:
             return f"more than {FILES_MAX} files were left open"
-        if threading.active_count() > THREADS_MAX:
+        if threading.active_count() > THREADS_MAX + concurrency:
             return f"more than {THREADS_MAX} threads are still running"
         if _count_children() > CHILDREN_MAX:
             return f"more than {CHILDREN_MAX} child processes are still running"

@@ -45,7 +45,15 @@ from map_reduce.execution.profiler import (
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
-from map_reduce.messages.work import Failed, MapOutput, Outcome, ReduceOutput, Rest, Sampled
+from map_reduce.messages.work import (
+    Failed,
+    MapOutput,
+    MapWork,
+    Outcome,
+    ReduceOutput,
+    Rest,
+    Sampled,
+)
 from map_reduce.pickling import PROCESS, arrival
 from map_reduce.util.descriptors import signal_on_close
 from map_reduce.util.gc_pause import get_thread_frame
@@ -212,7 +220,11 @@ class WorkerProcess:
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         watch.end(began_s + wall_s)
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
-        recycle = _flush() or leftovers.reason_to_recycle() or self._reason_to_recycle(outcome)
+        calls = run.order.work.calls if isinstance(run.order.work, MapWork) else None
+        concurrency = 0 if calls is None else calls.limits.concurrency
+        recycle = (
+            _flush() or leftovers.reason_to_recycle(concurrency) or self._reason_to_recycle(outcome)
+        )
         self._output.warn_of_overwriting()
         written = self._output.position()
         try:

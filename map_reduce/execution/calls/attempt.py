@@ -1,0 +1,224 @@
+"""Runs the calls of a map attempt beside its map loop, and hands their outcomes to that loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.counters import Origin, counter, providing_origins
+from map_reduce.errors import FunctionError, MapReduceError, TaskTimeoutError, UserCodeError
+from map_reduce.execution.batches import read_batches, record_origin
+from map_reduce.execution.calls.breaker import CircuitBreaker
+from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
+from map_reduce.execution.calls.earlier_calls import EarlierCalls
+from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
+from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
+from map_reduce.execution.calls.outcomes import RecordCall, is_final
+from map_reduce.execution.calls.pacing import Pacer
+from map_reduce.execution.calls.printing import divert_streams, write_printed
+from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.error_text import format_error
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import count_split_records
+from map_reduce.messages.work import Counts, MapWork, StartAttempt
+
+JOURNAL_S = 2.0
+
+JOURNAL_S_AFTER_FAILURE = 0.25
+
+TRACED_ATTEMPT = 2
+"""If calls run side by side, a crash cannot be traced to one record. So from this attempt on, counted
+from 0, the calls that were in flight at the last crash are made one at a time."""
+
+
+class _StageState(threading.local):
+    """What the thread that runs attempts keeps from one attempt of a stage to the next."""
+
+    stage: tuple[str, int] | None = None
+    cached_calls: JournalIndex | None = None
+
+    def enter(self, stage: tuple[str, int], *, is_serial: bool) -> None:
+        if stage != self.stage:
+            if self.cached_calls is not None:
+                self.cached_calls.close()
+            self.stage, self.cached_calls = stage, None
+            self.invoker = Invoker(is_serial=is_serial)
+            self.pacer = Pacer()
+            self.breaker = CircuitBreaker()
+
+
+_state = _StageState()
+
+
+class AttemptCalls:
+    """The calls of one attempt. The arguments are those of ``run_attempt``."""
+
+    def __init__(
+        self,
+        order: StartAttempt,
+        local: LocalInput,
+        output: Path,
+        tracker: ProgressTracker,
+        managed: ManagedFunction,
+    ) -> None:
+        assert isinstance(order.work, MapWork)
+        assert order.work.calls is not None
+        self._order, self._work, self._calls = order, order.work, order.work.calls
+        self._local = local
+        self._journal_path = output.with_name("journal")
+        self._tracker = tracker
+        self._managed = managed
+        self._is_serial = not self._calls.limits.concurrency
+        self._serial_calls = math.inf if self._is_serial else 0
+        if order.careful and order.attempt.number >= TRACED_ATTEMPT and not self._is_serial:
+            self._serial_calls = 4 * self._calls.limits.concurrency
+        self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
+        self._thread_id = threading.get_ident()
+        self._last_error: BaseException | None = None
+        self._records_reused = 0
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Make calls while the block runs the map loop. Raises OSError and MapReduceError."""
+        _state.enter(
+            (self._order.attempt.job_id, self._order.attempt.stage), is_serial=self._is_serial
+        )
+        divert_streams()
+        with ExitStack() as stack:
+            restore = partial(self._restore, self._open_journals(stack))
+            dispatcher, loop = self._create_dispatcher(), get_event_loop()
+            self._tracker.call_status = dispatcher.status
+            self._buffer.on_room = partial(loop.call_soon_threadsafe, dispatcher.wake)
+            self._managed.take_result = self._take_result
+            stack.enter_context(providing_origins(self._tell_origin))
+            run = dispatcher.run(self._read_records(), restore)
+            # In an empty context, since that of this thread stops the clock of the map loop.
+            ended = contextvars.Context().run(asyncio.run_coroutine_threadsafe, run, loop)
+            ended.add_done_callback(lambda _: self._buffer.fail(ended.exception() or EOFError()))
+            stack.callback(ended.result)
+            stack.callback(loop.call_soon_threadsafe, dispatcher.end)
+            try:
+                yield
+            except UserCodeFailure as failure:
+                self._mark_if_final(failure)
+                raise
+
+    def _open_journals(self, stack: ExitStack) -> EarlierCalls:
+        tokens, folder = self._calls.tokens, self._local.cached_calls
+        if folder is not None and _state.cached_calls is None:
+            _state.cached_calls = JournalIndex(sorted(folder.iterdir()), tokens)
+        of_attempts = None
+        if self._local.journals:
+            of_attempts = JournalIndex(self._local.journals, tokens)
+            stack.callback(of_attempts.close)
+        has_cache = bool(self._calls.limits.cache_key)
+        return EarlierCalls(of_attempts, _state.cached_calls, has_cache=has_cache)
+
+    def _create_dispatcher(self) -> Dispatcher:
+        order, work = self._order, self._work
+        end = count_split_records(work.split) if work.last is None else work.last
+        rules = DispatchRules(
+            self._calls.allowance,
+            records=(end or 0) - work.first,
+            timeout_s=order.timeout_s,
+            journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
+            stops_at_error=order.skipping is None,
+        )
+        journal = JournalWriter(self._journal_path, self._calls.tokens, self._tracker.on_entry)
+        parts = _state.invoker, _state.pacer, journal, self._buffer
+        return Dispatcher(self._managed, rules, self._tracker, *parts)
+
+    def _read_records(self) -> Iterator[RecordCall]:
+        """Yield the attempt's records. They are copies, so the map loop has unchanged ones."""
+        work, skipping = self._work, self._order.skipping
+        known_bad = {suspect.position for suspect in skipping.known} if skipping else set()
+        for batch in read_batches(work.split, self._local.split):
+            for index, number in enumerate(batch.positions):
+                if work.last is not None and number >= work.last:
+                    return
+                if number >= work.first and number not in known_bad:
+                    origin = record_origin(work.split, batch, index)
+                    yield RecordCall(number, origin, batch.values[index])
+
+    def _restore(self, earlier: EarlierCalls, call: RecordCall) -> bool:
+        """Give a record the outcome that an earlier attempt or run has had, if there is one."""
+        if earlier.restore(call):
+            return True
+        self._serial_calls -= 1
+        if not self._serial_calls:
+            self._buffer.ahead_from = call.number + 1
+        return False
+
+    def _take_result(self) -> Any:
+        """Return what the function has returned for the map loop's record, or raise its error."""
+        number = self._tracker.window.record_number()
+        if number >= self._buffer.ahead_from and self._tracker.note is not None:
+            self._tracker.note("", -1, "", "")  # a crash can come from any call in flight
+        try:
+            call = self._buffer.take(number)
+        except Exception as error:
+            if isinstance(error, MapReduceError | OSError):
+                raise FunctionError(f"the calls cannot go on: {error}") from None
+            raise FunctionError(f"Retry(on=…) has raised {format_error(error)}") from error
+        write_printed(call.printed)
+        self._last_error = call.error
+        if call.error is not None:
+            raise call.error
+        for name, amount in call.counters.items():
+            counter(name).add(amount)
+        self._records_reused += call.is_cached
+        _state.breaker.note_success()
+        return call.result
+
+    def _tell_origin(self) -> Origin | None:
+        if threading.get_ident() != self._thread_id and not self._is_serial:
+            raise UserCodeError(
+                "origin() was called in a thread that user code has started, and several records "
+                "are in flight: call it in the function itself, and pass it to the thread"
+            )
+        return self._tracker.tell_origin()
+
+    def _mark_if_final(self, failure: UserCodeFailure) -> None:
+        error = self._last_error
+        if error is not None and failure.original is error and is_final(error):
+            failure.is_final = True
+            if isinstance(error, CallTimeoutError):
+                failure.kind = TaskTimeoutError
+
+    def note_failure(self, failure: UserCodeFailure) -> None:
+        """Look at the failure of a record that can be left out, and mark it if it is final.
+
+        Raises:
+            UserCodeFailure: all calls fail.
+        """
+        self._mark_if_final(failure)
+        if failure.is_final:
+            assert failure.original is not None
+            limits, now_s = self._calls.limits, time.monotonic()
+            _state.breaker.note_failure(
+                failure.original, self._managed.retry, limits.concurrency, now_s
+            )
+
+    def add_counts(self, counts: Counts) -> Counts:
+        """Return an attempt's counts with those of its calls."""
+        status = self._tracker.call_status()
+        assert status is not None
+        return replace(
+            counts,
+            records_reused=self._records_reused,
+            calls_started=status.started,
+            calls_retried=status.retried,
+        )

@@ -1,0 +1,130 @@
+"""Writes the outcomes of calls to files, and finds them there again.
+
+A repeated attempt finds an outcome by the number of its record. A later run finds it in the cache by
+the content of the record, so other steps and the rest of the input can change.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import msgspec
+
+from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
+from map_reduce.messages.entry_names import journal_name
+from map_reduce.pickling.aliases import adopt_tokens
+
+
+class JournalRow(msgspec.Struct, frozen=True, array_like=True):
+    """The outcome of a record's calls. The order of these fields is a format.
+
+    Attributes:
+        digest: of the record; b"" if the job has no cache.
+        origin: a digest of where the record comes from.
+        pickled: the function's result, or its exception if it ``has_failed``.
+    """
+
+    number: int
+    digest: bytes
+    origin: bytes
+    needs_origin: bool
+    has_failed: bool
+    pickled: bytes
+    counters: dict[str, int]
+    printed: list[tuple[str, bytes]]
+
+
+class _JournalFile(msgspec.Struct, frozen=True, array_like=True):
+    tokens: ObjectTokens
+    rows: list[JournalRow]
+
+
+class JournalWriter:
+    """Collects rows, and hands them to the node as files.
+
+    Args:
+        hand_over: takes the name of a file, and the file.
+    """
+
+    def __init__(
+        self, path: Path, tokens: ObjectTokens, hand_over: Callable[[str, Path], None]
+    ) -> None:
+        self.size_bytes = 0
+        self._path = path
+        self._tokens = tokens
+        self._hand_over = hand_over
+        self._rows: list[JournalRow] = []
+
+    def add(self, row: JournalRow) -> None:
+        self._rows.append(row)
+        self.size_bytes += len(row.pickled)
+
+    def flush(self) -> None:
+        """Hand over the rows that have come since the last call. Raises OSError."""
+        rows, self._rows, self.size_bytes = self._rows, [], 0
+        if rows:
+            self._path.write_bytes(msgspec.msgpack.encode(_JournalFile(self._tokens, rows)))
+            numbers = [row.number for row in rows]
+            name = journal_name(min(numbers), max(numbers) + 1, os.urandom(6).hex())
+            self._hand_over(name, self._path)
+
+
+class JournalIndex:
+    """The rows of some journals, in a temporary database, since they need not fit in memory.
+
+    Args:
+        paths: the journals. One that cannot be read is left out.
+        tokens: those of this run.
+
+    Raises:
+        OSError: there is no room for the database.
+    """
+
+    def __init__(self, paths: Iterable[Path], tokens: ObjectTokens) -> None:
+        self._database = database = sqlite3.connect("", check_same_thread=False)
+        try:
+            database.execute(
+                "CREATE TABLE calls (number, digest, origin, is_reusable, is_free, row)"
+            )
+            for path in paths:
+                database.executemany("INSERT INTO calls VALUES (?,?,?,?,?,?)", _read(path, tokens))
+            database.execute("CREATE INDEX by_number ON calls (number)")
+            database.execute("CREATE INDEX by_origin ON calls (digest, origin) WHERE is_reusable")
+            database.execute("CREATE INDEX by_digest ON calls (digest) WHERE is_free")
+        except sqlite3.Error as error:
+            database.close()
+            raise OSError(f"the outcomes of earlier calls cannot be indexed: {error}") from error
+
+    def find_by_number(self, number: int) -> JournalRow | None:
+        return self._select("number = ?", (number, 0))
+
+    def find_by_content(self, digest: bytes, origin: bytes, occurrence: int) -> JournalRow | None:
+        """Return a successful call for an equal record. Equal records can have different results,
+        so one from the same origin is preferred: the first, second, … of those."""
+        own = self._select(
+            "is_reusable AND digest = ? AND origin = ?", (digest, origin, occurrence)
+        )
+        return own or self._select("is_free AND digest = ?", (digest, 0))
+
+    def _select(self, condition: str, values: tuple[object, ...]) -> JournalRow | None:
+        query = f"SELECT row FROM calls WHERE {condition} LIMIT 1 OFFSET ?"
+        found = self._database.execute(query, values).fetchone()
+        return None if found is None else msgpack_decoder(JournalRow).decode(found[0])
+
+    def close(self) -> None:
+        self._database.close()
+
+
+def _read(path: Path, tokens: ObjectTokens) -> Iterable[tuple[object, ...]]:
+    try:
+        journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
+    except (OSError, *NOT_DECODABLE):  # its records are called again
+        return
+    adopt_tokens(journal.tokens, tokens)
+    for row in sorted(journal.rows, key=lambda row: row.number):
+        is_free = not (row.has_failed or row.needs_origin)
+        encoded = msgspec.msgpack.encode(row)
+        yield row.number, row.digest, row.origin, not row.has_failed, is_free, encoded

@@ -1,0 +1,107 @@
+"""Defines a record on its way through its calls, and converts its outcome for the journal."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import dataclass, field
+from typing import Any
+
+from map_reduce.counters import Origin
+from map_reduce.errors import CounterError, FunctionError
+from map_reduce.execution.calls.journal import JournalRow
+from map_reduce.execution.calls.printing import Printed
+from map_reduce.execution.error_text import exception_chain
+from map_reduce.execution.faults import Fault, classify
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.pickling import dumps
+from map_reduce.pickling.exceptions import pickle_exception
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+OVERHEAD_BYTES = 500
+"""About the memory of an outcome, besides its result."""
+
+
+@dataclass(eq=False)
+class RecordCall:
+    """A record, and the outcome of its calls.
+
+    Attributes:
+        number: its position in the split.
+        digest: of the record, if the job has a cache.
+        needs_origin: whether the function has asked for the record's origin.
+        is_cached: whether the outcome is from an earlier run.
+    """
+
+    number: int
+    origin: Origin
+    item: Any
+    digest: bytes = b""
+    result: Any = None
+    error: BaseException | None = None
+    counters: dict[str, int] = field(default_factory=dict)
+    printed: Printed = field(default_factory=list)
+    needs_origin: bool = False
+    is_cached: bool = False
+    size_bytes: int = OVERHEAD_BYTES
+
+    @property
+    def origin_digest(self) -> bytes:
+        return digest_of(repr(self.origin).encode("utf-8", "backslashreplace"))
+
+    def tell_origin(self) -> Origin:
+        self.needs_origin = True
+        return self.origin
+
+    def to_row(self) -> JournalRow | None:
+        """Return the outcome for the journal; None if it is not final, or does not pickle."""
+        if self.error is None:
+            pickled = _pickle_result(self.result)
+        else:
+            pickled = pickle_exception(self.error) if is_final(self.error) else b""
+        printed = [(name, text.encode("utf-8", "surrogatepass")) for name, text in self.printed]
+        self.size_bytes += len(pickled) + sum(len(text) for _, text in printed)
+        if not pickled:
+            return None
+        identity = self.number, self.digest, self.origin_digest, self.needs_origin
+        return JournalRow(*identity, self.error is not None, pickled, self.counters, printed)
+
+    def restore(self, row: JournalRow, *, is_cached: bool) -> bool:
+        """Take the outcome from a journal. Returns False if it does not unpickle."""
+        try:
+            outcome = pickle.loads(row.pickled)
+        except Exception as error:  # noqa: BLE001  user classes can raise anything
+            log.info("the stored outcome of a call does not unpickle: %r", error)
+            return False
+        self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
+        self.counters, self.is_cached = row.counters, is_cached
+        self.size_bytes += len(row.pickled)
+        if not is_cached:  # the node leaves out the lines that an earlier attempt has shown
+            self.printed = [
+                (name, text.decode(errors="surrogatepass")) for name, text in row.printed
+            ]
+        return True
+
+
+def _pickle_result(result: Any) -> bytes:
+    """Return b"" for a result that does not pickle. A later step can still make one that does."""
+    try:
+        return dumps(result)
+    except Exception as error:  # noqa: BLE001  user classes can raise anything
+        log.debug("the result of a call is not journaled: %r", error)
+        return b""
+
+
+def is_about_the_job(error: BaseException) -> bool:
+    """Whether no further call can help, and the record is not at fault."""
+    if not isinstance(error, Exception) or classify(error) is Fault.NODE:
+        return True
+    kinds = FunctionError, CounterError, MemoryError
+    return any(isinstance(cause, kinds) for cause in exception_chain(error))
+
+
+def is_final(error: BaseException) -> bool:
+    """Whether an error that outlasts its retries is the record's outcome. Otherwise another node or
+    process can have what this one lacks."""
+    return not is_about_the_job(error) and classify(error) is not Fault.RESOURCE

@@ -1,0 +1,70 @@
+"""Holds the outcomes of calls until the map loop has reached their records."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from map_reduce.execution.calls.outcomes import RecordCall
+
+BUFFER_BYTES_MAX = 32 << 20
+"""Behind a slow record, others go on until their outcomes take this much: 60,000 small ones."""
+
+
+class ReorderBuffer:
+    """Passes outcomes from the event loop, in any order, to the map loop, in the right one.
+
+    Attributes:
+        ahead_from: calls for this record and later ones can run before the map loop needs them.
+        is_awaited: whether the map loop waits.
+        on_room: called when a record may have got room.
+    """
+
+    def __init__(self, ahead_from: float) -> None:
+        self.ahead_from = ahead_from
+        self.is_awaited = False
+        self.on_room: Callable[[], object] = lambda: None
+        self._changed = threading.Condition()
+        self._calls: dict[int, RecordCall] = {}
+        self._size_bytes = 0
+        self._needed = -1  # the last record that the map loop has asked for
+        self._error: BaseException | None = None
+
+    @property
+    def is_full(self) -> bool:
+        return self._size_bytes >= BUFFER_BYTES_MAX
+
+    def has_room_for(self, number: int) -> bool:
+        """Whether the calls for a record can begin."""
+        return number <= self._needed or (self._needed >= self.ahead_from and not self.is_full)
+
+    def put(self, call: RecordCall) -> None:
+        with self._changed:
+            call.item = None
+            self._calls[call.number] = call
+            self._size_bytes += call.size_bytes
+            if call.number == self._needed:
+                self._changed.notify()
+
+    def fail(self, error: BaseException) -> None:
+        """Let :meth:`take` raise, since no further outcome will come."""
+        with self._changed:
+            self._error = error
+            self._changed.notify()
+
+    def take(self, number: int) -> RecordCall:
+        """Wait for the outcome of a record. Raises the error of :meth:`fail`."""
+        with self._changed:
+            is_held_back = self.is_full or self._needed < self.ahead_from
+            self._needed = number
+            if is_held_back:
+                self.on_room()
+            while number not in self._calls:
+                if self._error is not None:
+                    raise self._error
+                self.is_awaited = True
+                self._changed.wait()
+            self.is_awaited = False
+            call = self._calls.pop(number)
+            self._size_bytes -= call.size_bytes
+            return call

@@ -1,0 +1,79 @@
+"""Keeps the journals in which attempts note the outcomes of their calls (``design/calls.md``).
+
+They are temporary blocks of their job, so they outlast a node. A job with a cache also stores them
+there.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from map_reduce.blocks.disk_store import digest_of_file
+from map_reduce.blocks.service import RingBlocks
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.errors import MapReduceError
+from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
+from map_reduce.messages.entry_names import journal_records
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+
+class CallJournals:
+    """The journals of calls, for one node. A journal that is lost only costs its calls again.
+
+    Args:
+        list_blocks: returns the blocks in the ring whose names have a prefix.
+    """
+
+    def __init__(
+        self,
+        blocks: RingBlocks,
+        list_blocks: Callable[[str], Iterable[BlockRef]],
+        cache: CacheStore,
+    ) -> None:
+        self._blocks = blocks
+        self._list_blocks = list_blocks
+        self._cache = cache
+        self._cache_lock = threading.Lock()
+
+    def put(self, attempt: AttemptId, calls: CallWork, name: str, path: Path) -> None:
+        """Store a journal, and delete its file."""
+        try:
+            ref = BlockRef(
+                names.journals(attempt) + name, path.stat().st_size, digest_of_file(path)
+            )
+            self._blocks.put_copy(ref, path)
+        except (MapReduceError, OSError) as error:
+            log.info("a journal of %s was not stored: %s", attempt, error)
+        if calls.limits.cache_key:
+            owner = EntryOwner(attempt.job_id, calls.label)
+            self._cache.put(calls.limits.cache_key, name, path, owner)
+        else:
+            path.unlink(missing_ok=True)
+
+    def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
+        """Fetch the journals that earlier attempts have written about this one's records."""
+        paths = []
+        for ref in {ref.name: ref for ref in self._list_blocks(names.journals(attempt))}.values():
+            name = ref.name.rpartition("/")[2]
+            first, last = journal_records(name)
+            if last > work.first and (work.last is None or first < work.last):
+                try:
+                    paths.append(self._blocks.fetch(ref, folder / name))
+                except MapReduceError as error:
+                    log.info("the journal %s cannot be read: %s", ref.name, error)
+        return tuple(paths)
+
+    def fetch_cached(self, key: str, folder: Path) -> Path:
+        """Fetch the cache's journals of a function into a folder, once for all attempts."""
+        with self._cache_lock:
+            if not folder.exists():
+                unfinished = folder.with_suffix(".new")
+                unfinished.mkdir(parents=True, exist_ok=True)
+                for entry in self._cache.find([key]).get(key, ()):
+                    self._cache.fetch(entry, unfinished / entry.name)
+                unfinished.replace(folder)
+        return folder
