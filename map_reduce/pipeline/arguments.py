@@ -12,14 +12,13 @@ from typing import Any
 from msgspec.structs import asdict
 
 from map_reduce import maps
+from map_reduce.calls import CallPolicy, choose_policy, is_async
 from map_reduce.errors import ConfigError, FunctionError, shortened, shown
 from map_reduce.job import Options
 from map_reduce.pipeline.plan import ItemKey
 from map_reduce.util.environment import PACKAGE_FOLDER
 
 NAME_CHARACTERS_MAX = 40
-
-_ASYNC = 0x80 | 0x200  # ``inspect.CO_COROUTINE`` and ``CO_ASYNC_GENERATOR``, without the import
 
 
 def find_user_line() -> str:
@@ -49,21 +48,33 @@ def _name_argument(argument: Any) -> str:
     return repr(argument)
 
 
-def check_function(method: str, function: Any) -> Callable[..., Any]:
+def check_function(method: str, function: Any, *, can_be_async: bool = False) -> Callable[..., Any]:
     """Return the function of a step. Raises FunctionError if it is none."""
     if not callable(function):
         raise FunctionError(
             f"{method} needs a function, not {type(function).__name__} ({shown(function)})"
         )
-    inner = function.func if isinstance(function, partial) else function
-    code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
-    if getattr(code, "co_flags", 0) & _ASYNC:
+    if not can_be_async and is_async(function):
         raise FunctionError(
-            f"{method} got an async function, which is not supported; pass a normal function that "
-            "calls it with asyncio.run(…)"
+            f"{method} got an async function, which only map, flat_map, filter and map_batches "
+            "can call; compute what you need in one of these steps"
         )
     checked: Callable[..., Any] = function
     return checked
+
+
+def choose_step_policy(
+    method: str, function: Any, concurrency: object, rate: object, retry: object
+) -> CallPolicy | None:
+    """Return how the function of a step is called. Raises FunctionError or ConfigError."""
+    check_function(method, function, can_be_async=True)
+    policy = choose_policy(function, concurrency, rate, retry)
+    if policy is not None and maps.is_ready_made(function):
+        raise ConfigError(
+            f"{name_call(method, function)}: a ready-made function waits for nothing; leave out "
+            "concurrency, rate and retry"
+        )
+    return policy
 
 
 def check_key(method: str, key: Any) -> ItemKey:

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args, overload
 
 from map_reduce import maps, reducers
+from map_reduce.calls import Retry
 from map_reduce.client.inputs.describe import list_inputs
 from map_reduce.errors import BadKeyError, ConfigError, FunctionError, did_you_mean, shown
 from map_reduce.job import Options, check_combiner, check_options
@@ -16,6 +25,7 @@ from map_reduce.pipeline.arguments import (
     check_count,
     check_function,
     check_key,
+    choose_step_policy,
     find_user_line,
     merge_options,
     name_call,
@@ -48,6 +58,9 @@ Columns = str | int | Sequence[str | int]
 
 KeyOf = Callable[[U], Any] | Columns
 """A function that returns an item's key, or the columns that are its key."""
+
+AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
+"""The result of an ``async def`` function that returns or yields items."""
 
 BEST_ITEMS_MAX = 100_000
 """For up to this many first items of a sort, each task only keeps its best ones."""
@@ -89,59 +102,131 @@ class Pipeline(Generic[T_co]):
         raise TypeError("a pipeline runs only in the program that has made it")
 
     @overload
-    def map(self, function: Callable[[T_co], U]) -> Pipeline[U]: ...
+    def map(
+        self,
+        function: Callable[[T_co], Coroutine[Any, Any, U]],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[[T_co], U],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]: ...
 
     @overload
     def map(self, function: maps.Fields) -> Pipeline[tuple[Any, Any]]: ...
 
-    def map(self, function: Callable[..., Any]) -> Pipeline[Any]:
-        """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives."""
+    def map(
+        self,
+        function: Callable[..., Any],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]:
+        """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
+
+        The function can be ``async def``. ``docs/calls.md`` explains the other arguments.
+
+        Args:
+            concurrency: the most calls in flight, in the whole job.
+            rate: the most calls in a time, in the whole job, such as "600/min".
+            retry: when to call again for an item: a :class:`Retry`, or its ``attempts``.
+        """
+        name = name_call("map", function)
+        policy = choose_step_policy("map", function, concurrency, rate, retry)
         if isinstance(function, maps.Fields):
-            return self._apply(name_call("map", function), plan.ApplyReadyMade(function))
+            return self._apply(name, plan.ApplyReadyMade(function))
         if maps.is_ready_made(function):
             raise FunctionError(
-                f"{name_call('map', function)}: this function gives a list of pairs for each item; "
+                f"{name}: this function gives a list of pairs for each item; "
                 f"write {name_call('flat_map', function)}"
             )
-        return self._apply(
-            name_call("map", function), plan.MapItems(check_function("map", function))
-        )
+        if policy is not None:
+            return self._apply(name, plan.CallItems(function, policy, "map"))
+        return self._apply(name, plan.MapItems(function))
 
-    def filter(self, function: Callable[[T_co], object]) -> Pipeline[T_co]:
-        """Keep the items for which ``function(item)`` is true."""
-        operation = plan.FilterItems(check_function("filter", function))
-        return self._apply(name_call("filter", function), operation)
+    def filter(
+        self,
+        function: Callable[[T_co], object],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[T_co]:
+        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`."""
+        name = name_call("filter", function)
+        if policy := choose_step_policy("filter", function, concurrency, rate, retry):
+            return self._apply(name, plan.CallItems(function, policy, "filter"))
+        return self._apply(name, plan.FilterItems(function))
 
     @overload
-    def flat_map(self, function: Callable[[T_co], Iterable[U]]) -> Pipeline[U]: ...
+    def flat_map(
+        self,
+        function: Callable[[T_co], Iterable[U] | AsyncItems[U]],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]: ...
 
     @overload
     def flat_map(
         self, function: Callable[[Any, T_co], list[tuple[K, V]]]
     ) -> Pipeline[tuple[K, V]]: ...
 
-    def flat_map(self, function: Callable[..., Any]) -> Pipeline[Any]:
+    def flat_map(
+        self,
+        function: Callable[..., Any],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
         A text or a dict is an error, because its characters or keys are rarely what is meant.
-        A function of :mod:`map_reduce.maps` gives its (key, value) pairs.
+        A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other arguments,
+        see :meth:`map`.
         """
+        name = name_call("flat_map", function)
+        if policy := choose_step_policy("flat_map", function, concurrency, rate, retry):
+            return self._apply(name, plan.CallItems(function, policy, "flat_map"))
         if maps.is_ready_made(function):
-            return self._apply(name_call("flat_map", function), plan.ApplyReadyMade(function))
-        operation = plan.FlatMapItems(check_function("flat_map", function))
-        return self._apply(name_call("flat_map", function), operation)
+            return self._apply(name, plan.ApplyReadyMade(function))
+        return self._apply(name, plan.FlatMapItems(function))
 
     def map_batches(
-        self, function: Callable[[list[T_co]], Iterable[U]], size: int = 1000
+        self,
+        function: Callable[[list[T_co]], Iterable[U] | AsyncItems[U]],
+        size: int = 1000,
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
     ) -> Pipeline[U]:
         """Replace each list of ``size`` items by the items that ``function(list)`` returns.
 
         The last batch of each task can be shorter. A task that leaves a bad record out maps its
         records in batches of one, to find it.
+
+        With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
+        that fails, the whole batch is one bad record.
         """
-        function = check_function("map_batches", function)
-        operation = plan.MapBatches(function, check_count("the size of map_batches", size, 1))
-        return self._apply(name_call("map_batches", function), operation)
+        name = name_call("map_batches", function)
+        policy = choose_step_policy("map_batches", function, concurrency, rate, retry)
+        size = check_count("the size of map_batches", size, 1)
+        if policy is not None:
+            return self._apply(name, plan.CallItems(function, policy, "flat_map", size))
+        return self._apply(name, plan.MapBatches(function, size))
 
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.

@@ -15,7 +15,9 @@ from typing import Any, Literal
 
 import msgspec
 
+from map_reduce.calls import CallPolicy
 from map_reduce.execution.steps import StepLabel
+from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput
 
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
@@ -61,6 +63,25 @@ class ApplyReadyMade(ItemOperation, frozen=True):
 class MapBatches(ItemOperation, frozen=True):
     function: Callable[[list[Any]], Any]
     size: int
+
+
+def keep_batch(batch: list[Any]) -> list[list[Any]]:
+    """Makes one item of a batch, for a :class:`CallItems`."""
+    return [batch]
+
+
+class CallItems(ItemOperation, frozen=True):
+    """A step whose calls the library manages. It is the only operation of its stage.
+
+    Attributes:
+        method: says what becomes of the function's results.
+        batch_size: if it is not 0, the stage before has stored lists of this many items.
+    """
+
+    function: Callable[[Any], Any]
+    policy: CallPolicy
+    method: Literal["map", "filter", "flat_map"]
+    batch_size: int = 0
 
 
 class SampleItems(ItemOperation, frozen=True):
@@ -213,6 +234,11 @@ class PlannedStage(msgspec.Struct, frozen=True):
         """The size of the stage's largest batches; 1 if it has none."""
         return max((op.size for op in self.operations if isinstance(op, MapBatches)), default=1)
 
+    @property
+    def call(self) -> CallItems | None:
+        """Its operation, if it is a stage of managed calls."""
+        return next((op for op in self.feeds[0].operations if isinstance(op, CallItems)), None)
+
     def for_nodes(self) -> Stage:
         """Describe the stage without its functions, as the job's master needs it."""
         output = self.output
@@ -220,6 +246,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
         if isinstance(output, SortGroups | JoinGroups):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
         stores = output if isinstance(output, StoreItems) else StoreItems()
+        policy = None if self.call is None else self.call.policy
         return Stage(
             self.name,
             tuple(feed.input for feed in self.feeds),
@@ -228,6 +255,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
             keeps_origins=stores.with_origins,
             reverses=isinstance(output, SortGroups) and output.reverse,
             records_at_a_time=self.batch_size if stores.limit is None else 0,
+            calls=None if policy is None else CallLimits(policy.concurrency, policy.rate_per_s),
         )
 
 

@@ -5,7 +5,9 @@ add an operation to these feeds, which is how neighbouring steps are fused. A st
 
 - at a group, a sort or a join, which need all items;
 - where several steps take the items of one. They are stored, so that no function is called twice,
-  and each branch reads its own copy.
+  and each branch reads its own copy;
+- before and after a step with a concurrency, a rate or retries. So its records are counted before
+  the first call, and no failure of another step repeats a call.
 
 A sort stores its items first, so that a sample of their keys costs no second call.
 
@@ -79,17 +81,17 @@ def plan_pipeline(
     Raises:
         ConfigError: the plan would have too many stages.
     """
-    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
-    return _Planner(last, has_limit).finish(action, output, operations)
+    return _Planner(last, output).finish(action, output, operations)
 
 
 class _Planner:
-    def __init__(self, last: steps.Step, has_limit: bool) -> None:
+    def __init__(self, last: steps.Step, output: StageOutput) -> None:
         self._stages: list[PlannedStage] = []
         self._sources: dict[steps.SourceFacts, int] = {}
         self._functions = 0  # how many labels were made
         self._numbers: dict[steps.Step, int] = {}
         ordered = steps.in_running_order(last)
+        has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
         self._is_preview = has_limit and all(isinstance(step, _STREAMING) for step in ordered)
         takers = Counter(earlier for step in ordered for earlier in step.inputs)
         flows: dict[steps.Step, _Flow] = {}
@@ -97,6 +99,8 @@ class _Planner:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
             if takers[step] > 1 or any(len(feed.operations) >= FUSED_MAX for feed in flow.feeds):
                 flow = self._store(flow)._replace(is_fresh_group=False)
+            elif _has_calls(flow) and not (step is last and isinstance(output, plan.StoreItems)):
+                flow = self._store(flow)
             flows[step] = flow
         self._flow = flows[last]
 
@@ -153,6 +157,8 @@ class _Planner:
 
     def _plan_item_step(self, step: steps.ItemStep, flow: _Flow) -> _Flow:
         operation = step.operation
+        if isinstance(operation, plan.CallItems):
+            return self._add(self._store_for_calls(flow, step, operation), step, operation)
         if isinstance(operation, plan.SampleItems):
             # A sample goes by the places of items, which the results of a batch do not have.
             flow = self._store(flow) if flow.follows_batch else flow
@@ -161,6 +167,17 @@ class _Planner:
         if flow.is_fresh_group and not isinstance(operation, plan.MapBatches):
             return self._add_to_group(flow, step, operation)
         return self._add(flow, step, operation)
+
+    def _store_for_calls(self, flow: _Flow, step: steps.Step, call: plan.CallItems) -> _Flow:
+        """Return the output of one stage, with an item for each call."""
+        if call.batch_size:
+            batches = self._add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))
+            return self._store(batches._replace(names=(*flow.names, f"batches for {step.name}")))
+        stage = flow.feeds[0].input.stage
+        if stage and flow.feeds == (Feed(StageInput(stage)),):
+            return flow
+        flow = flow._replace(names=flow.names or (f"input of {step.name}",))
+        return self._add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
     def _add_to_group(self, flow: _Flow, step: steps.Step, operation: ItemOperation) -> _Flow:
         """Let the reduce tasks that make the groups also run the operation."""
@@ -300,6 +317,10 @@ def _with_operation(feed: Feed, operation: ItemOperation) -> Feed:
     if _has_batches(feed) or isinstance(operation, plan.MapBatches):
         operation = replace(operation, label=operation.label._replace(follows_batch=True))
     return Feed(feed.input, (*feed.operations, operation))
+
+
+def _has_calls(flow: _Flow) -> bool:
+    return any(isinstance(operation, plan.CallItems) for operation in flow.feeds[0].operations)
 
 
 def _has_batches(feed: Feed) -> bool:

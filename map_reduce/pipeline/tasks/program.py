@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from map_reduce import maps, reducers
 from map_reduce.counters import PerTask, TaskFunction
+from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.steps import StepLabel
@@ -21,6 +22,8 @@ from map_reduce.pipeline.tasks.side_inputs import read_table
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
 no faster with more."""
+
+_FUSION_OF_METHODS = {"map": fusion.transform, "filter": fusion.select, "flat_map": fusion.expand}
 
 _Value = TypeVar("_Value")
 
@@ -87,6 +90,8 @@ class _StageProgram:
         self.number = number
         self._stage = stage
         self._side_values: dict[int, Any] = {}
+        call = stage.call
+        self._managed = None if call is None else ManagedFunction(call.function, call.policy.retry)
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
@@ -103,7 +108,9 @@ class _StageProgram:
         if task.input is not None:
             operations = self._stage.feeds[task.input].operations
             functions = functions._replace(ready_made=_find_ready_made(operations, output))
-        return functions._replace(step=output.label if output.label.text else None)
+        return functions._replace(
+            step=output.label if output.label.text else None, managed=self._managed
+        )
 
     def _shuffle_functions(
         self, mapper: _FusedMap, output: plan.Shuffle, task: StageTask
@@ -175,6 +182,9 @@ class _StageProgram:
                 return fusion.select, operation.function
             case plan.FlatMapItems() | plan.ApplyReadyMade():
                 return fusion.expand, operation.function
+            case plan.CallItems():
+                assert self._managed is not None
+                return _FUSION_OF_METHODS[operation.method], self._managed
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)
             case plan.KeyItems():
