@@ -55,8 +55,8 @@ class Retry(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if type(self.attempts) is not int or self.attempts < 1:
             raise ConfigError(
-                f"Retry(attempts={shown(self.attempts)}): it is the number of calls for one record, "
-                "at least 1"
+                f"Retry(attempts={shown(self.attempts)}): it is the number of calls for one "
+                "record, at least 1"
             )
         if not _are_error_types(self.on) and (isinstance(self.on, type) or not callable(self.on)):
             raise ConfigError(
@@ -151,5 +151,6 @@ def _check_retry(retry: object) -> Retry | None:
     if type(retry) is int:
         return Retry(attempts=retry)
     raise ConfigError(
-        f"retry is {shown(retry)}; write Retry(attempts=5, on=OSError), from map_reduce import Retry"
+        f"retry is {shown(retry)}; write Retry(attempts=5, on=OSError), "
+        "from map_reduce import Retry"
     )

@@ -189,7 +189,7 @@ def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSour
 
 
 def serve_call(counts: dict[str, int], source: OriginSource) -> None:
-    """Give the current context counts and an origin of its own, for a call that runs beside others."""
+    """Give the current context counts and an origin of its own, for a concurrent call."""
     _counts.of_call.set(counts)
     _origin_sources.of_call.set(source)
 

@@ -40,8 +40,8 @@ JOURNAL_S = 2.0
 JOURNAL_S_AFTER_FAILURE = 0.25
 
 TRACED_ATTEMPT = 2
-"""If calls run side by side, a crash cannot be traced to one record. So from this attempt on, counted
-from 0, the calls that were in flight at the last crash are made one at a time."""
+"""If calls run side by side, a crash cannot be traced to one record. So from this attempt on,
+counted from 0, the calls that were in flight at the last crash are made one at a time."""
 
 
 class _StageState(threading.local):

@@ -1,7 +1,7 @@
 """Writes the outcomes of calls to files, and finds them there again.
 
-A repeated attempt finds an outcome by the number of its record. A later run finds it in the cache by
-the content of the record, so other steps and the rest of the input can change.
+A repeated attempt finds an outcome by the number of its record. A later run finds it in the cache
+by the content of the record, so other steps and the rest of the input can change.
 """
 
 from __future__ import annotations

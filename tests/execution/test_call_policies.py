@@ -1,0 +1,103 @@
+"""The decisions about calls that need no job: arguments, waits, and when to give up."""
+
+from __future__ import annotations
+
+import time
+from email.message import Message
+from email.utils import formatdate
+from types import SimpleNamespace
+from urllib.error import HTTPError
+
+import pytest
+
+from map_reduce.calls import Retry, choose_policy, parse_rate
+from map_reduce.errors import ConfigError
+from map_reduce.execution.calls.backoff import choose_wait_s, read_retry_after_s
+from map_reduce.execution.calls.breaker import CircuitBreaker
+from map_reduce.execution.failures import UserCodeFailure
+
+
+def http_error(status, retry_after=None):
+    headers = Message()
+    if retry_after is not None:
+        headers["retry-after"] = retry_after
+    return HTTPError("/", status, "", headers, None)
+
+
+@pytest.mark.parametrize(
+    ("text", "per_s"),
+    [("10/s", 10), ("600/min", 10), ("1800 / hours", 0.5), ("100/10s", 10), ("0.5/sec", 0.5)],
+)
+def test_rates(text, per_s):
+    assert parse_rate(text) == per_s
+
+
+@pytest.mark.parametrize("rate", [10, "10", "0/s", "5/0s", "5/ms", "5/week", "fast", "-1/s"])
+def test_a_wrong_rate_is_refused_with_examples(rate):
+    with pytest.raises(ConfigError, match="600/min"):
+        parse_rate(rate)
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"attempts": 0}, {"on": int}, {"on": [OSError]}, {"backoff_s": -1}]
+)
+def test_a_wrong_retry_is_refused(arguments):
+    with pytest.raises(ConfigError, match=next(iter(arguments))):
+        Retry(**arguments)
+
+
+def test_only_async_functions_have_a_policy_without_asking():
+    async def ask(item):
+        return item
+
+    assert choose_policy(len, None, None, None) is None
+    assert choose_policy(ask, None, None, None).concurrency > 1
+
+
+def test_waits_double_vary_and_end_at_the_bound():
+    retry = Retry(attempts=2000, backoff_s=1, backoff_s_max=10)
+    for failures, usual_s in ((1, 1), (2, 2), (3, 4), (1999, 10)):
+        waits = {choose_wait_s(retry, failures, OSError()) for _ in range(50)}
+        assert len(waits) > 5
+        assert 0.75 * usual_s <= min(waits) <= max(waits) <= min(10, 1.25 * usual_s)
+
+
+def test_the_wait_that_an_exception_names():
+    with_response, with_attribute = OSError(), OSError()
+    with_response.response = SimpleNamespace(headers={"Retry-After": "7"})
+    with_attribute.retry_after = 2.5
+    assert read_retry_after_s(with_response) == 7
+    assert read_retry_after_s(with_attribute) == 2.5
+    assert (
+        500 < read_retry_after_s(http_error(429, formatdate(time.time() + 600, usegmt=True))) <= 600
+    )
+    assert [read_retry_after_s(http_error(429, text)) for text in ("soon", "-3", "nan")] == [0] * 3
+
+
+def failures_until_the_end(error, each_s, most=1000):
+    breaker = CircuitBreaker()
+    for count in range(1, most):
+        try:
+            breaker.note_failure(error, None, 10, count * each_s)
+        except UserCodeFailure:
+            return count
+    return None
+
+
+def test_an_outage_ends_a_job_soon_and_other_errors_only_if_they_last():
+    assert failures_until_the_end(ConnectionError(), 0.0) == 100
+    assert failures_until_the_end(http_error(401), 0.0) == 100
+    assert failures_until_the_end(http_error(404), 0.0) is None
+    assert failures_until_the_end(ValueError(), 0.0) is None
+    assert failures_until_the_end(ValueError(), 2.0) == 31
+
+
+def test_a_success_begins_the_count_anew():
+    breaker = CircuitBreaker()
+    for second in range(1000):
+        breaker.note_failure(ConnectionError(), None, 10, second)
+        if second % 5 == 0:
+            breaker.note_success()
+    with pytest.raises(UserCodeFailure):
+        for _ in range(100):
+            breaker.note_failure(ConnectionError(), None, 10, 1000)

@@ -1,0 +1,107 @@
+"""A web service on loopback that notes every call, and answers as a test tells it to."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.request import ProxyHandler, build_opener
+
+
+class _Server(ThreadingHTTPServer):
+    request_queue_size = 512
+    daemon_threads = False
+
+    def handle_error(self, request, client_address):
+        """Clients are killed in the middle of their calls."""
+
+
+class CountingService:
+    """Answers ``GET /N`` with N squared.
+
+    ``answer(number, count)`` is called for the count-th call for a number. It can wait, and returns
+    None, a status, or a status with headers.
+    """
+
+    def __init__(self):
+        self.answer = lambda number, count: None
+        self.calls = Counter()
+        self.times = []
+        self.in_flight = self.in_flight_max = 0
+        self.changed = threading.Condition()
+        self.closing = threading.Event()
+        self.port = 0
+        self.start()
+        self.url = f"http://127.0.0.1:{self.port}"
+
+    def start(self):
+        service = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self):
+                number = int(self.path[1:])
+                status, headers = service._serve(number)
+                self.send_response(status)
+                for name, value in headers.items():
+                    self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(b"%d" % number**2)
+
+            def log_message(self, *_):
+                """Tests read the counts."""
+
+        self._server = _Server(("127.0.0.1", self.port), Handler)
+        self.port = self._server.server_port
+        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.02,))
+        self._thread.start()
+
+    def _serve(self, number):
+        with self.changed:
+            self.calls[number] += 1
+            count = self.calls[number]
+            self.times.append((time.monotonic(), number))
+            self.in_flight += 1
+            self.in_flight_max = max(self.in_flight_max, self.in_flight)
+            self.changed.notify_all()
+        try:
+            answer = self.answer(number, count) or 200
+        finally:
+            with self.changed:
+                self.in_flight -= 1
+        return answer if isinstance(answer, tuple) else (answer, {})
+
+    def wait_for(self, condition, timeout_s=60):
+        """Wait until the condition holds. It is checked after each call has arrived."""
+        with self.changed:
+            assert self.changed.wait_for(lambda: condition() or self.closing.is_set(), timeout_s)
+
+    def take_time(self, seconds):
+        self.closing.wait(seconds)
+
+    def stop(self):
+        """Refuse connections until :meth:`start`."""
+        self._server.shutdown()
+        self._server.server_close()
+        self._thread.join()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.closing.set()
+        with self.changed:
+            self.changed.notify_all()
+        self.stop()
+
+
+def client_of(service):
+    """Return a function that asks the service about a number, with urllib."""
+    url, opener = service.url, []
+
+    def ask(number):
+        opener[:] = opener or [build_opener(ProxyHandler({}))]
+        with opener[0].open(f"{url}/{number}", timeout=60) as answer:
+            return int(answer.read())
+
+    return ask
