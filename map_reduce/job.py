@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from map_reduce import files
+from map_reduce.calls import CallPolicy, Retry, choose_policy, is_async
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.files import *  # noqa: F403
 from map_reduce.util.redaction import redact_links
@@ -129,6 +130,9 @@ class Options(msgspec.Struct, frozen=True):
             :meth:`JobHandle.explain` shows it.
         cache: True or a :class:`Cache`: store the outputs of ``map``, and map only what earlier
             runs have not (``docs/cache.md``).
+        concurrency: the most calls of ``map`` in flight, in the whole job (``docs/calls.md``).
+        rate: the most calls of ``map`` in a time, in the whole job, such as "600/min".
+        retry: when to call ``map`` again for a record: a :class:`Retry`, or its ``attempts``.
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -142,8 +146,12 @@ class Options(msgspec.Struct, frozen=True):
     result_ttl_s: float | None = None
     profile: bool = False
     cache: bool | Cache = False
+    concurrency: int | None = None
+    rate: str | None = None
+    retry: Retry | int | None = None
 
     def __post_init__(self) -> None:
+        choose_policy(None, self.concurrency, self.rate, self.retry)
         if not isinstance(self.on_bad_record, str | Skip):
             raise ConfigError(
                 f"on_bad_record is {self.on_bad_record!r}; it can be 'fail', Skip(up_to=10) or "
@@ -290,9 +298,21 @@ class Job(msgspec.Struct, frozen=True):
                 raise FunctionError(
                     f"{role} must be a function, not {type(function).__name__} ({shown(function)})"
                 )
+        for role in ("reduce", "combine", "sort_values"):
+            if is_async(getattr(self, role)):
+                raise FunctionError(
+                    f"{role} is an async function, but only map can be one. To make a call for "
+                    "each key, pass this job's handle as the input of another job"
+                )
         check_combiner(self.reduce, self.combine)
         if not self.name:
             name = getattr(self.map, "__qualname__", type(self.map).__name__)
             force_setattr(self, "name", name)
         elif isinstance(self.name, str):
             force_setattr(self, "name", redact_links(self.name))
+
+    @property
+    def call_policy(self) -> CallPolicy | None:
+        """How the calls of map are managed; None if it is simply called."""
+        options = self.options
+        return choose_policy(self.map, options.concurrency, options.rate, options.retry)

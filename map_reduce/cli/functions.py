@@ -92,6 +92,26 @@ def load_function(text: str, role: str) -> Callable[..., Any]:
     return function  # type: ignore[no-any-return]
 
 
+def load_exception(text: str) -> type[BaseException]:
+    """Return the class that ``OSError``, ``urllib.error.URLError`` or ``jobs.py:Busy`` names.
+
+    Raises:
+        FunctionError: there is no such class of exceptions.
+    """
+    module, _, name = text.rpartition(".")
+    found: object
+    if ":" in text or module:
+        found = load_function(text if ":" in text else f"{module}:{name}", "retry-on")
+    else:
+        found = getattr(builtins, text, None)
+    if not (isinstance(found, type) and issubclass(found, BaseException)):
+        raise FunctionError(
+            f"--retry-on {text!r}: name a class of exceptions, as in OSError, "
+            "urllib.error.URLError or FILE.py:NAME"
+        )
+    return found
+
+
 def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
     """Return the ready-made function; None if there is none for this name and these arguments."""
     module, names = READY_MADE[role]

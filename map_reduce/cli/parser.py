@@ -181,8 +181,22 @@ def _add_run(commands: Any) -> None:
     add("--no-backups", action="store_true", help="do not start slow tasks a second time")
     add("--profile", action="store_true", help="measure how much time each function takes")
     add("--dashboard", action="store_true", help="print a link to a page about the job")
+    _add_call_flags(run)
     _add_cache_flags(run)
     run.set_defaults(command=lambda options: run_command.run_job(options))
+
+
+def _add_call_flags(run: argparse.ArgumentParser) -> None:
+    add = run.add_argument_group("a map function that waits for a service").add_argument
+    add("--concurrency", type=int, metavar="N", help="the most calls of map in flight")
+    add("--rate", metavar="N/TIME", help="the most calls of map in a time, such as 600/min")
+    add("--retry", type=int, metavar="N", help="the most calls for a record, with the first one")
+    add(
+        "--retry-on",
+        action="append",
+        metavar="NAME",
+        help="retry only this exception, such as OSError or urllib.error.URLError; can be repeated",
+    )
 
 
 def _add_cache_flags(run: argparse.ArgumentParser) -> None:

@@ -6,8 +6,9 @@ import argparse
 import sys
 from typing import Any
 
+from map_reduce.calls import Retry
 from map_reduce.cli.exit_status import EXIT_FAILED
-from map_reduce.cli.functions import load_functions
+from map_reduce.cli.functions import load_exception, load_functions
 from map_reduce.cli.output import (
     deliver_results,
     plain_warnings,
@@ -38,6 +39,11 @@ def run_job(options: argparse.Namespace) -> int:
                 "the cache cannot see what a shell command depends on, so it does not work with "
                 "--mapper, --combiner and --reducer; leave out the flags of the cache, or use --map"
             )
+        if (options.concurrency, options.rate, options.retry, options.retry_on) != (None,) * 4:
+            raise ConfigError(
+                "a shell command gets all records of a task, so --concurrency, --rate, --retry and "
+                "--retry-on do not work with it; leave them out, or use --map"
+            )
         from map_reduce.mrjob.streaming import run_commands  # late: few runs need it
 
         run_commands(options)
@@ -56,6 +62,9 @@ def run_job(options: argparse.Namespace) -> int:
         backups=False if options.no_backups else None,
         profile=options.profile,
         cache=cache or False,
+        concurrency=options.concurrency,
+        rate=options.rate,
+        retry=_retry_from_flags(options),
     )
     result_options: dict[str, Any] = {"sort": options.sort}
     function_names = {role: getattr(options, role) for role in ("map", "reduce", "combine")}
@@ -95,6 +104,14 @@ def run_job(options: argparse.Namespace) -> int:
         if options.profile:
             print(job.explain(), file=sys.stderr)
     return 0
+
+
+def _retry_from_flags(options: argparse.Namespace) -> Retry | int | None:
+    attempts: int | None = options.retry
+    if not options.retry_on:
+        return attempts
+    errors = tuple(map(load_exception, options.retry_on))
+    return Retry(on=errors) if attempts is None else Retry(attempts, errors)
 
 
 def _cache_from_flags(options: argparse.Namespace) -> Cache | None:

@@ -19,6 +19,7 @@ from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
+from map_reduce.job import Job
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread
@@ -144,12 +145,16 @@ class JobReport(msgspec.Struct, frozen=True):
 
 def describe_cache(figures: Figures) -> str:
     """Say what a job has reused from the cache; "" if it has no cache."""
+    text, needed = figures.cache, figures.calls_needed
+    if needed:
+        calls = f"reused {figures.calls_reused:,} of {needed:,} call{'' if needed == 1 else 's'}"
+        text = f"{calls}. {text}" if text else calls
     if not figures.entries_unusable:
-        return figures.cache
+        return text
     entries = (
         "1 entry" if figures.entries_unusable == 1 else f"{figures.entries_unusable:,} entries"
     )
-    return f"{figures.cache}; mapped {entries} again (damaged or gone)"
+    return f"{text}; mapped {entries} again (damaged or gone)"
 
 
 def user_code_share(figures: Figures) -> float | None:
@@ -386,6 +391,24 @@ def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) 
         partitions=partitions_for(splits.count, figures.slots, total),
         combines=combines,
     )
+
+
+def explain_estimated_calls(
+    figures: Figures, sample: SampleInput, job: Job, records: int, called: int
+) -> Explanation:
+    """Estimate a job with managed calls. Of the sample's ``records``, only some were ``called``."""
+    policy, calls = job.call_policy, round(records * sample.scale)
+    assert policy is not None
+    shuffled_bytes = figures.shuffled_bytes * records // max(1, called)
+    explanation = explain_estimated(
+        msgspec.structs.replace(figures, shuffled_bytes=shuffled_bytes),
+        msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
+        combines=job.combine is not None,
+    )
+    advice = f"the times leave out the job's calls of map, which are about {calls:,}"
+    if policy.rate_per_s:
+        advice += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
+    return dataclasses.replace(explanation, advice=(advice,))
 
 
 def _build_explanation(

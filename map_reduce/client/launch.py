@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -16,7 +18,7 @@ from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
 from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
-from map_reduce.client.submission import SubmittedJob, submit, submit_dataset
+from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.messages import JobStatus
 from map_reduce.session.cluster import Session
@@ -35,8 +37,21 @@ NEW_MASTER_S_MAX = 5.0
 """How long a client that attaches waits for a new master to read the job's specification."""
 
 
+SAMPLED_CALLS = 8
+"""For about so many records, an estimate calls a map function whose calls are managed."""
+
+Submit = Callable[..., SubmittedJob]
+"""Takes the first arguments of ``submit``. For a job with managed calls, it plans the stages."""
+
+
 def start_job(
-    access: Session, job: Job, data: Any, *, show_progress: bool | None, keeper: object
+    access: Session,
+    job: Job,
+    data: Any,
+    submit: Submit,
+    *,
+    show_progress: bool | None,
+    keeper: object,
 ) -> JobHandle:
     """Submit a job over ``data``. The handle keeps ``keeper`` alive."""
     began_s = time.monotonic()
@@ -93,7 +108,7 @@ def store_dataset(access: Session, job: Job, data: Any, *, keeper: object) -> Da
 
 
 def estimate_job(
-    access: Session, job: Job, data: Any, share: float, *, keeper: object
+    access: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
     with contextlib.ExitStack() as cleanup:
@@ -103,7 +118,10 @@ def estimate_job(
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
         sample = sampling.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
         reuse = ""
-        if job.options.cache:
+        each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
+        if job.call_policy is not None:  # its calls are cached one by one, so they are not lost
+            submit = partial(submit, records_max=each)
+        elif job.options.cache:
             sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
             reuse = cached_jobs.forecast_reuse(access, job, sources, slots)
             job = replace(job, options=replace(job.options, cache=False))
@@ -115,4 +133,8 @@ def estimate_job(
         handle.wait()
         status = JobPoller(access, handle.id, submitted.master).status(tally=True)
     figures = replace(status.figures, cache=reuse)
+    if job.call_policy is not None:
+        records = status.progress.records
+        called = min(records, each * len(sample.pieces))
+        return explain.explain_estimated_calls(figures, sample, job, records, called)
     return explain.explain_estimated(figures, sample, combines=job.combine is not None)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from map_reduce import errors
     from map_reduce import job as job_api
-    from map_reduce.client import handle, interrupts, launch, task_output
+    from map_reduce.client import handle, interrupts, launch, submission, task_output
     from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.jobs import JobInfo
     from map_reduce.client.dashboard import serving
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     )
     from map_reduce.files import Files
     from map_reduce.job import MapFunction, Options, ReduceFunction
-    from map_reduce.pipeline import collection, runner
+    from map_reduce.pipeline import collection, runner, staged_jobs
     from map_reduce.pipeline.collection import Pipeline
     from map_reduce.session.cluster import Session
 else:
@@ -63,6 +63,8 @@ else:
     handle = LazyModule("map_reduce.client.handle")
     collection = LazyModule("map_reduce.pipeline.collection")
     runner = LazyModule("map_reduce.pipeline.runner")
+    staged_jobs = LazyModule("map_reduce.pipeline.staged_jobs")
+    submission = LazyModule("map_reduce.client.submission")
     interrupts = LazyModule("map_reduce.client.interrupts")
     launch = LazyModule("map_reduce.client.launch")
     task_output = LazyModule("map_reduce.client.task_output")
@@ -234,7 +236,12 @@ class ServerInterface:
         self._access.check_usable()
         with self._reporting_interrupt("the job was not started"):
             started = launch.start_job(
-                self._access, job, data, show_progress=self._progress, keeper=self
+                self._access,
+                job,
+                data,
+                _choose_submit(job),
+                show_progress=self._progress,
+                keeper=self,
             )
         self._last = started
         self._note_start(started)
@@ -320,7 +327,8 @@ class ServerInterface:
             data, map, reduce, combine, options, sort, sort_values: as for :meth:`startup`; ``data``
                 cannot be an iterator.
             sample: the part of the input to read, from eight places: at least 64 KiB or 125 items
-                each, at most 4 MiB or 25,000 items in all.
+                each, at most 4 MiB or 25,000 items in all. A map with a concurrency, a rate or
+                retries is called for only about eight of these records.
 
         Raises:
             ConfigError: ``sample`` is not between 0 and 1.
@@ -334,7 +342,9 @@ class ServerInterface:
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
         self._access.check_usable()
         with self._reporting_interrupt("nothing runs on"):
-            return launch.estimate_job(self._access, job, data, sample, keeper=self)
+            return launch.estimate_job(
+                self._access, job, data, sample, _choose_submit(job), keeper=self
+            )
 
     def attach(self, job_id: str) -> JobHandle:
         """Get the handle of a job that another program, or another person, has started.
@@ -471,6 +481,10 @@ class ServerInterface:
         except KeyboardInterrupt as interrupt:
             interrupts.handle_interrupt(self._access, interrupt, [], f"interrupted; {undone}")
             raise
+
+
+def _choose_submit(job: job_api.Job) -> launch.Submit:
+    return submission.submit if job.call_policy is None else staged_jobs.submit_in_stages
 
 
 def _at_exit(access: Session, started: Iterable[JobControl], inputs: Iterable[Dataset]) -> None:

@@ -6,7 +6,7 @@ Only type checkers import this module, so it costs a script no time.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeAlias, TypedDict
 
 from typing_extensions import TypeVar
@@ -23,8 +23,16 @@ Value = TypeVar("Value", default=Any)
 Result = TypeVar("Result", default=dict[str, Any])
 """What reduce returns. The default applies to several named reducers, which do not determine it."""
 
-Map: TypeAlias = Callable[[InKey, InValue], Iterable[tuple[Key, Value] | list[Any]]]
-"""A map function. Its pairs can also be lists, whose two types are unknown."""
+Pair: TypeAlias = tuple[Key, Value] | list[Any]
+"""A pair can also be a list, whose two types are unknown."""
+
+Map: TypeAlias = Callable[
+    [InKey, InValue],
+    Iterable[Pair[Key, Value]]
+    | Coroutine[Any, Any, Iterable[Pair[Key, Value]]]
+    | AsyncIterator[Pair[Key, Value]],
+]
+"""A map function, which can be ``async def``."""
 
 Reduce: TypeAlias = (
     Callable[[Key, list[Value]], Result] | Mapping[str, Callable[[Any, list[Any]], Any]]

@@ -107,11 +107,13 @@ class PipelineStages(NamedTuple):
     Attributes:
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             and a function that stores a block of the job's input.
+        is_hidden: as in :class:`StagePlan`.
     """
 
     stages: tuple[Stage, ...]
     numbered: bool
     plan_cache: Callable[[SplitInput, str, Callable[[bytes], BlockRef]], CachePlan] | None = None
+    is_hidden: bool = False
 
 
 def submit(
@@ -157,7 +159,7 @@ def submit(
         split_input = splitter.split(sources)
 
         if stages is not None:
-            plan = StagePlan(stages.stages, split_input.ends, slots)
+            plan = StagePlan(stages.stages, split_input.ends, slots, stages.is_hidden)
             cache = None
             if stages.plan_cache is not None:
                 cache = stages.plan_cache(split_input, submission.job_id, submission.put_input)

@@ -60,6 +60,20 @@ class Batch(NamedTuple):
     """What the numbers in a file count; "" if the record is the whole file."""
 
 
+KEY_UNIT = "key"
+"""The unit of stored :class:`MapArguments` that are from a mapping, or from a job's results."""
+
+
+class MapArguments(NamedTuple):
+    """A record of an ordinary job, stored for a stage that calls map. People see only its value."""
+
+    key: Any
+    value: Any
+
+    def __repr__(self) -> str:
+        return format_value(self.value)
+
+
 class UnreadableInput(NamedTuple):
     """Replaces a file that cannot be read, or the rest of it."""
 
@@ -176,6 +190,8 @@ def describe_record(
         if without_reading or is_numbered(split) or lines_before(split) is None:
             return f"{batch.unit} {key} of {_describe_line_base(split, path)}"
         return f"{batch.unit} {record_key(split, batch, index)} of {path}"
+    if batch.unit == KEY_UNIT:
+        return f"key {format_value(batch.values[index].key)}"
     return f"key {format_value(key)}" if is_keyed(split) else f"item {key}"
 
 

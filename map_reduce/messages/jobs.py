@@ -77,6 +77,8 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     cache: str = ""  # what the job reuses from the cache, for people; "" if it has no cache
     records_reused: int = 0
     entries_unusable: int = 0
+    calls_needed: int = 0  # by the stages with managed calls, if the job has a cache,
+    calls_reused: int = 0  # and how many of their results were in it
 
 
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):

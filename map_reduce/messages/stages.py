@@ -64,11 +64,14 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         source_ends: for each source, the index after its last split in the job's splits.
         slots: the size of the cluster at the submission. The partitions of each stage follow from
             it, so that all masters choose the same.
+        is_hidden: it is an ordinary job, whose three stages read its input, call map, and reduce.
+            Its progress lists no stages.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
     source_ends: tuple[Count, ...]
     slots: Count
+    is_hidden: bool = False
 
 
 class StageProgress(msgspec.Struct, frozen=True, array_like=True):

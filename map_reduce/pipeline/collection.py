@@ -69,6 +69,12 @@ BEST_ITEMS_MAX = 100_000
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
     """Return the pipeline of an input; see :meth:`ServerInterface.read`."""
     options = Options() if options is None else check_options(options)
+    for limit in ("concurrency", "rate", "retry"):
+        if (value := getattr(options, limit)) is not None:
+            raise ConfigError(
+                f"in a pipeline, {limit} belongs to the step that makes the calls; leave it out of "
+                f"the options, and write .map(function, {limit}={shown(value)})"
+            )
     if isinstance(data, Pipeline):
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
     if isinstance(data, list | tuple) and data and isinstance(data[0], Pipeline):

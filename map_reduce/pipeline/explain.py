@@ -70,8 +70,20 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 
 
 def _describe_operations(operations: list[plan.ItemOperation]) -> str:
-    names = ", ".join(_name(operation) for operation in operations)
+    names = ", ".join(map(_describe_operation, operations))
     return f"fused: {names}" if len(operations) > 1 else names
+
+
+def _describe_operation(operation: plan.ItemOperation) -> str:
+    if isinstance(operation, plan.MapBatches) and operation.function is plan.keep_batch:
+        return f"batches of {operation.size:,}"
+    if not isinstance(operation, plan.CallItems):
+        return _name(operation)
+    policy = operation.policy
+    limits = [f"{policy.concurrency:,} calls in flight"] if policy.concurrency else []
+    limits += [f"{policy.rate_per_s:g} calls a second"] if policy.rate_per_s else []
+    limits += [f"{policy.retry.attempts} calls for an item"] if policy.retry else []
+    return f"{_name(operation)}, with at most {' and '.join(limits)}"
 
 
 def _name(part: plan.ItemOperation | plan.StageOutput) -> str:

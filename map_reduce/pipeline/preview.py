@@ -3,13 +3,17 @@
 Splitting a whole input can take minutes: its lines are counted, or its items are stored. So if a
 plan is a single pass over its sources, it runs in *rounds*. Each is a small job over the next
 pieces of a source, with more pieces than the last one. Each task stops when it has enough items.
+
+Managed calls cost time or money, so the stages around them run in rounds as well. Each stage asks
+the one before it for as few items as it may need, and these pass through this process.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from itertools import islice
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -18,12 +22,22 @@ from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.job import Options, Skip
-from map_reduce.messages import Split, StageInput, UnreadFile, UnreadFiles
+from map_reduce.messages import PartItems, Split, StageInput, UnreadFile, UnreadFiles
 from map_reduce.pipeline.handle import PipelineHandle
-from map_reduce.pipeline.plan import Feed, PipelinePlan, StoreItems
+from map_reduce.pipeline.plan import (
+    CallItems,
+    Feed,
+    FlatMapItems,
+    MapBatches,
+    PipelinePlan,
+    PlannedStage,
+    StoreItems,
+    keep_batch,
+)
 from map_reduce.pipeline.planner import Planned
 from map_reduce.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.pipeline.sources import PipelineSource
+from map_reduce.shipping.items import pickle_items
 
 PIECE_BYTES = 1 << 20
 """The size of the pieces of a file."""
@@ -36,31 +50,144 @@ ROUND_GROWTH = 4
 
 def take_first(runner: PipelineRunner, planned: Planned, options: Options, count: int) -> list[Any]:
     """Run a plan whose output has the limit ``count``, and return its first items."""
-    stage, *later = planned.plan.stages
-    if later or not isinstance(stage.output, StoreItems):
+    stages = planned.plan.stages
+    head = _find_head(stages)
+    if head is None:
         return _first_items(runner.start(planned, options), count)
-    options = replace(options, cache=False)  # its tasks end early
-    if options.skip is not None and options.skip.share is not None:
-        options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
-    items: list[Any] = []
-    for feed in stage.feeds:
-        source = cast("PipelineSource", planned.sources[feed.input.source])
-        feeds = (Feed(StageInput(), feed.operations),)
-        data = source.describe_beginning(options.skip is not None)
-        for pieces in _rounds(_pieces(data, stage.batch_size)):
-            output = replace(stage.output, limit=count - len(items))
-            plan = PipelinePlan((replace(stage, feeds=feeds, output=output),))
-            stored = [] if source.stored is None else [source.stored]
-            inputs, name = [SampleInput(pieces, (), 1.0, "")], name_plan(plan, source.name)
-            handle = runner.submit(plan, inputs, options, name, stored)
-            items += _first_items(handle, count - len(items))
-            if len(items) == count:
-                return items
-            options = _with_skips_left(options, handle.skipped_total)
-    return items
+    with ExitStack() as cleanup:
+        preview = _Preview(runner, planned, options)
+        if head:
+            handle = runner.start(planned._replace(plan=PipelinePlan(stages[:head])), options)
+            cleanup.callback(handle.release)
+            preview.set_items(head, handle.stream())
+        return preview.first(len(stages), count)
 
 
-def _first_items(handle: PipelineHandle[Any], count: int) -> list[Any]:
+def _find_head(stages: tuple[PlannedStage, ...]) -> int | None:
+    """Return how many stages have to run on all their input, before the others can run in rounds;
+    None if rounds are impossible, or would save nothing."""
+    head = max((n for n, stage in enumerate(stages, 1) if not _streams(stage)), default=0)
+    rest = stages[head:]
+    reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
+    saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
+    return head if saves and not reads_inside else None
+
+
+def _streams(stage: PlannedStage) -> bool:
+    joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
+    return isinstance(stage.output, StoreItems) and not joins
+
+
+class _Round(NamedTuple):
+    """Some pieces of a feed's input. ``source`` is None if they are from an earlier stage."""
+
+    feed: Feed
+    pieces: tuple[Any, ...]
+    source: PipelineSource | None = None
+
+
+class _Preview:
+    """Computes the first items of stages. Those of a stage that keeps origins are (origin, item)."""
+
+    def __init__(self, runner: PipelineRunner, planned: Planned, options: Options) -> None:
+        if options.skip is not None and options.skip.share is not None:
+            options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
+        self._runner = runner
+        self._options = options
+        self._sources = cast("Sequence[PipelineSource]", planned.sources)
+        self._stages = dict(enumerate(planned.plan.stages, 1))
+        self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
+        self._wanted: dict[int, int] = {}
+        self._rest = {number: self._compute(number) for number in self._stages}
+
+    def set_items(self, number: int, items: Iterator[Any]) -> None:
+        """Provide the items of a stage that has run as a whole."""
+        self._rest[number] = items
+
+    def first(self, number: int, count: int) -> list[Any]:
+        """Return the first items of a stage."""
+        known = self._known[number]
+        self._wanted[number] = count
+        for item in islice(self._rest[number], max(0, count - len(known))):
+            known.append(item)  # at once, since the next round depends on how many are missing
+        return known[:count]
+
+    def _count_missing(self, number: int) -> int:
+        return self._wanted[number] - len(self._known[number])
+
+    def _compute(self, number: int) -> Iterator[Any]:
+        """Yield a stage's items. A round of plain steps ends when it has the missing ones, and is
+        repeated if more are wanted later. A round of calls is never repeated."""
+        stage = self._stages[number]
+        for round_ in self._list_rounds(number):
+            given = 0
+            while True:
+                limit = None if stage.call else given + self._count_missing(number)
+                handle = self._submit(stage, round_, limit)
+                items = _first_items(handle, limit)
+                yield from items[given:]
+                if (given := len(items)) != limit:
+                    break
+            self._options = _with_skips_left(self._options, handle.skipped_total)
+
+    def _list_rounds(self, number: int) -> Iterator[_Round]:
+        stage = self._stages[number]
+        for feed in stage.feeds:
+            if feed.input.stage:
+                splits = self._split_earlier(number, feed.input.stage)
+                yield from (_Round(feed, (split,)) for split in splits)
+            else:
+                source = self._sources[feed.input.source]
+                data = source.describe_beginning(self._options.skip is not None)
+                for pieces in _rounds(_pieces(data, stage.batch_size)):
+                    yield _Round(feed, pieces, source)
+
+    def _split_earlier(self, number: int, earlier: int) -> Iterator[PartItems]:
+        """Yield the items of an earlier stage: as many as may be enough, and then ever more."""
+        stage, has_origins = self._stages[number], self._stages[earlier].for_nodes().keeps_origins
+        taken = 0
+        while True:
+            wanted = max(_guess_needed(stage, self._count_missing(number)), taken // 2)
+            if not (items := self.first(earlier, taken + wanted)[taken:]):
+                return
+            lists = (
+                [list(part) for part in zip(*items, strict=True)] if has_origins else [[], items]
+            )
+            yield PartItems(pickle_items(lists, 0), None, len(items), taken, has_origins)
+            taken += len(items)
+
+    def _submit(
+        self, stage: PlannedStage, round_: _Round, limit: int | None
+    ) -> PipelineHandle[Any]:
+        feed, pieces, source = round_
+        stages: tuple[PlannedStage, ...] = ()
+        options = self._options
+        if stage.call is None:
+            options = replace(options, cache=False)  # its tasks end early
+        else:
+            output = StoreItems(with_origins=True)
+            stages = (PlannedStage(f"input of {stage.name}", (Feed(StageInput()),), output),)
+        feeds = (Feed(StageInput(len(stages)), feed.operations),)
+        last = replace(stage, feeds=feeds, output=replace(stage.output, limit=limit))
+        plan = PipelinePlan((*stages, last))
+        stored = [] if source is None or source.stored is None else [source.stored]
+        name = name_plan(plan, "first items" if source is None else source.name)
+        return self._runner.submit(plan, [SampleInput(pieces, (), 1.0, "")], options, name, stored)
+
+
+def _guess_needed(stage: PlannedStage, missing: int) -> int:
+    """Return how many items of its input a stage needs at least, to give the missing ones."""
+    for operation in stage.operations:
+        if isinstance(operation, MapBatches):
+            return operation.size if operation.function is keep_batch else missing
+        if isinstance(operation, FlatMapItems) or (
+            isinstance(operation, CallItems) and operation.method == "flat_map"
+        ):
+            return 1
+    return missing
+
+
+def _first_items(handle: PipelineHandle[Any], count: int | None) -> list[Any]:
     handle.wait()
     try:
         return list(islice(handle.stream(), count))

@@ -131,7 +131,8 @@ class PipelineRunner:
                     cache = reuse.PipelineCache(
                         self.access, plan, inputs, source_names, options, name
                     )
-                    stages = stages._replace(plan_cache=cache.prepare)
+                    keyed = tuple(cache.add_call_keys(stages.stages))
+                    stages = stages._replace(stages=keyed, plan_cache=cache.prepare)
                 submitted = submit(self.access, job, inputs, *self.access.capacity(), stages)
             except FunctionError:
                 _name_unpicklable_step(plan)
@@ -185,7 +186,7 @@ def _name_unpicklable_step(plan: PipelinePlan) -> None:
     for part in list_parts(plan):
         for function in filter(callable, (getattr(part, name, None) for name in _USER_FIELDS)):
             try:
-                pickle_functions(Job(function, function))
+                pickle_functions(Job(function, max))
             except FunctionError as error:
                 text = f"the function of {part.label.text}{str(error).removeprefix('map')}"
                 raise FunctionError(text) from error.__cause__

@@ -29,6 +29,7 @@ from map_reduce.job import MapFunction, ReduceFunction
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import SentRecord, copy_records, read_records
 from map_reduce.testing.sequential_run import describe_difference, run_loop
+from map_reduce.util.blocking import call_and_wait
 
 REST_S = (0.1, 1.0)
 """Pause between two faults."""
@@ -119,7 +120,7 @@ def _map_record(map: MapFunction, index: int, record: SentRecord) -> list[Any]:
     """Call map for a record of :func:`copy_records` that was sent as an item."""
     key, value, file, number = record
     with providing_origins(lambda: Origin(file, number)):
-        return list(map(key, value))
+        return list(call_and_wait(map, key, value))
 
 
 class _SlowedMap:
@@ -131,7 +132,7 @@ class _SlowedMap:
 
     def __call__(self, key: Any, value: Any) -> Any:
         time.sleep(self._pause_s)
-        return self._map(key, value)
+        return call_and_wait(self._map, key, value)
 
 
 class _FaultInjector:

@@ -10,6 +10,7 @@ from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.reducers import Reducer, as_reducer
 from map_reduce.testing.input_records import InputRecord, read_records
+from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.ordering import in_order
 
 SHOWN_MAX = 5
@@ -61,7 +62,7 @@ def run_loop(
     with providing_origins(lambda: origin):
         for record in records:
             origin = record.origin
-            for k, v in map(record.key, record.value):
+            for k, v in call_and_wait(map, record.key, record.value):
                 groups.setdefault(k, []).append(v)
     if combine is not None:
         groups = {k: [combine(k, values)] for k, values in groups.items()}

@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce.calls import is_async
 from map_reduce.counters import counting
 from map_reduce.job import Job, MapFunction, ReduceFunction
 from map_reduce.messages import InlineItems
@@ -31,6 +32,7 @@ from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
 from map_reduce.testing.simulator.run import JobVerdict, run_job_plan
 from map_reduce.testing.simulator.work import UserWork
+from map_reduce.util.blocking import call_and_wait
 
 
 class Simulated(NamedTuple):
@@ -79,6 +81,8 @@ def simulate(
         FunctionError, InputTypeError: the functions or the data cannot be sent to nodes.
         Exception: what the functions raise in the sequential run.
     """
+    if is_async(map):
+        map = partial(call_and_wait, map)
     job = _SimulatedJob(data, Job(map, reduce, combine, sort=sort, sort_values=sort_values))
     runs = faults = takeovers = attempts = 0
     for seed in seeds:

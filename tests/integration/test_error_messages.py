@@ -90,11 +90,11 @@ def test_a_map_that_gives_no_pairs(server, map, says):
     assert "item 0" in text
 
 
-def test_a_map_that_is_async(server):
+def test_a_map_that_does_not_await_an_async_function(server):
     async def later(number, item):
         return [(item, 1)]
 
-    assert "asyncio.run" in fails(server, BadPairError, ["a"], later, total)
+    assert "async def" in fails(server, BadPairError, ["a"], lambda n, x: later(n, x), total)
 
 
 def test_the_error_of_a_reduce_for_two_values_explains_that_it_gets_a_list(server):

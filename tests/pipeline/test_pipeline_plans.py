@@ -59,7 +59,7 @@ def test_wrong_arguments_are_refused_where_the_step_is_written(read):
     items = read([1], options=Options(priority=2))
     for write, kind, message in [
         (lambda: items.map("name"), FunctionError, "map needs a function"),
-        (lambda: items.map(fetch), FunctionError, "async"),
+        (lambda: items.group_by(fetch), FunctionError, "async"),
         (lambda: items.sort(1.5), FunctionError, "name of a column"),
         (lambda: items.map_batches(list, size=0), ConfigError, "at least 1"),
         (lambda: items.sample(10), ConfigError, "between 0 and 1"),

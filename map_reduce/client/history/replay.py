@@ -28,6 +28,7 @@ from map_reduce.messages import Failure, Tally
 from map_reduce.pickling import PROCESS
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
+from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.data_folder import make_private
 from map_reduce.util.redaction import mask_arguments
 from map_reduce.util.user_folders import state_folder
@@ -35,7 +36,14 @@ from map_reduce.util.user_folders import state_folder
 JOBS_MAX = 50
 """Jobs whose functions are kept."""
 
-_CALLERS = ("map_reduce.cli", "map_reduce.client.history", "map_reduce.pipeline.tasks")
+_CALLERS = (
+    "map_reduce.cli",
+    "map_reduce.client.history",
+    "map_reduce.pipeline.tasks",
+    "map_reduce.util",
+    "asyncio",
+    "concurrent.futures",
+)
 """The packages whose frames come before the user's function in a traceback."""
 
 BYTES_MAX = 16 << 20
@@ -81,7 +89,7 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
     phase, arguments = unpickle(call.pickled)
     function = map if phase == "map" else reduce
     try:
-        result = function(*arguments)
+        result = call_and_wait(function, *arguments)
         return list(result) if isinstance(result, Iterator) else result
     except Exception as error:
         if not pdb:

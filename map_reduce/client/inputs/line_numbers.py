@@ -30,12 +30,17 @@ def needs_line_numbers(job: Job, pickled: bytes) -> bool:
     Args:
         pickled: the job's functions, with everything that they use.
     """
-    function, key_index = job.map, 0
+    return asks_for_origins(job, pickled) or uses_key(job.map)
+
+
+def uses_key(function: object) -> bool:
+    """Whether a map function can depend on its first argument, as far as its code tells."""
+    key_index = 0
     if isinstance(function, MethodType):
         function, key_index = function.__func__, 1
     elif type(function).__module__ == "map_reduce.maps":
         function, key_index = type(function).__call__, 1
-    if not isinstance(function, FunctionType) or asks_for_origins(job, pickled):
+    if not isinstance(function, FunctionType):
         return True
     code = function.__code__
     if code.co_argcount <= key_index or not _INTROSPECTING.isdisjoint(code.co_names):

@@ -20,6 +20,7 @@ from map_reduce.messages import (
     FilesSeen,
     FileStamp,
     InlineItems,
+    PartItems,
     Split,
     UnreadFile,
     UnreadFiles,
@@ -209,6 +210,10 @@ class InputSplitter:
                 yield self._store_text(piece)
             elif isinstance(piece, InlineItems) and len(piece.data) > SPEC_INLINE_BYTES_MAX:
                 yield piece.in_block(self._put(piece.data))
+            elif isinstance(piece, PartItems) and len(piece.inline) > SPEC_INLINE_BYTES_MAX:
+                yield PartItems(
+                    b"", self._put(piece.inline), piece.count, piece.first_index, piece.has_origins
+                )
             else:
                 yield piece
 

@@ -16,7 +16,9 @@ from typing import Any
 from map_reduce.counters import Origin
 from map_reduce.errors import MapError, MapReduceError
 from map_reduce.execution.batches import (
+    KEY_UNIT,
     Batch,
+    MapArguments,
     describe_record,
     is_numbered,
     record_key,
@@ -29,7 +31,7 @@ from map_reduce.execution.progress import BatchProgress, ProgressTracker, Record
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.steps import StepFailure, StepLabel
 from map_reduce.execution.work_stealing import RemainingRecords
-from map_reduce.messages.splits import Split
+from map_reduce.messages.splits import Split, is_keyed
 from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)
@@ -167,9 +169,12 @@ class SplitCursor:
                 failure.location = RecordLocation("map", -1, function, "", call)
             return failure
         index, name = self._index(), self.name()
-        record = format_value(batch.values[index])
-        if step is None:
-            call = record_key(self._split, batch, index), batch.values[index]
+        value = batch.values[index]
+        if type(value) is MapArguments:
+            call, value = (value.key, value.value), value.value
+        elif step is None:
+            call = record_key(self._split, batch, index), value
+        record = format_value(value)
         place = self._describe_place(batch, index, step)
         failure.where = f"in {function}, at {place}: {record}{failure.where}"
         name = name if step is None else f"{name}, in {step.text}"
@@ -177,7 +182,9 @@ class SplitCursor:
         return failure
 
     def _describe_place(self, batch: Batch, index: int, step: StepLabel | None) -> str:
-        has_number = batch.unit if batch.path else isinstance(batch.keys, range)
+        has_number = (
+            batch.unit if batch.path else batch.unit != KEY_UNIT and not is_keyed(self._split)
+        )
         place = describe_record(self._split, batch, index)
         place += " (counted from 0)" if has_number else ""
         return f"the batch that ends with {place}" if step and step.follows_batch else place

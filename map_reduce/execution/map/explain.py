@@ -25,6 +25,15 @@ _STOP_ITERATION = (
 _NOT_ITERABLE = re.compile(r"^'(.+)' object is not iterable$")
 
 
+class RejectedPair(Exception):
+    """A check of a pair has raised ``error`` before the pair has reached a collector."""
+
+    def __init__(self, pair: Any, error: Exception) -> None:
+        super().__init__(pair, error)
+        self.pair = pair
+        self.error = error
+
+
 def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) -> UserCodeFailure:
     """Return the reason why mapping the current record has ended with ``error``.
 
@@ -34,6 +43,8 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
     """
     if isinstance(error, StepFailure):
         return cursor.step_failure(error)
+    if isinstance(error, RejectedPair):
+        pair, error = error.pair, error.error
     if pair is not NO_PAIR and (failure := _pair_failure(cursor, error, pair)):
         return failure
     if isinstance(error, StopIteration):
@@ -84,8 +95,8 @@ def _explain_bad_result(kind: str, name: str) -> str:
         return f"map returned None for {name}; did you forget return?"
     if kind in ("coroutine", "async_generator"):
         return (
-            "map is an async function, which is not supported; pass a normal function that calls "
-            "the async one with asyncio.run(…)"
+            "map called an async function, and did not await it; write map itself with async def, "
+            "and await the call"
         )
     return (
         f"map returned something of type {kind} for {name}, instead of a list of (key, value) "

@@ -23,6 +23,18 @@ from map_reduce.readers.lines import Undecodable
 MapCallable = Callable[[Any, Any], Any]
 
 
+def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
+    """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
+    if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
+        raise BadPairError
+    key, value = pair
+    hash(key)
+    canonical_form(key)
+    if sorts:
+        compare_with_itself(key)
+    return key, value
+
+
 class TracingMap:
     """Notes each record before it is mapped, so that a crash of the process can be traced to it."""
 
@@ -76,7 +88,7 @@ class SkippingMap:
         try:
             pairs = []
             for pair in self._function(key, record):
-                pairs.append(self._checked(pair))
+                pairs.append(check_pair(pair, self._sorts))
             self._try_keys([key for key, _ in pairs])
             if bad_records.pickling:
                 self._try_pickling(pairs)
@@ -104,17 +116,6 @@ class SkippingMap:
         if type(record) is UnreadableInput:
             return BadRecord(self._cursor.name(), "", record.reason)
         return None
-
-    def _checked(self, pair: Any) -> tuple[Any, Any]:
-        """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
-        if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
-            raise BadPairError
-        key, value = pair
-        hash(key)
-        canonical_form(key)
-        if self._sorts:
-            compare_with_itself(key)
-        return key, value
 
     def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
         """Raise UserCodeFailure if a key or value cannot be pickled."""

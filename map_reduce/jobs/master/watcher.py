@@ -364,7 +364,8 @@ class Watcher:
             birth = Birth.decode(spec.birth, job_id)
             with self._lock:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
-                if spec.plan is not None:  # a client that attaches must learn that it is a pipeline
+                if spec.plan is not None and not spec.plan.is_hidden:
+                    # A client that attaches must learn that it is a pipeline.
                     stages = tuple(StageProgress(stage.name) for stage in spec.plan.stages)
                     job.progress = Progress(stages=stages)
                 job.birth = birth

@@ -94,6 +94,8 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         cache=current.cache,
         records_reused=earlier.records_reused + current.records_reused,
         entries_unusable=earlier.entries_unusable + current.entries_unusable,
+        calls_needed=earlier.calls_needed + current.calls_needed,
+        calls_reused=earlier.calls_reused + current.calls_reused,
     )
 
 

@@ -227,12 +227,29 @@ class StageSequence:
         )
         is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
         phase = "map" if is_between and ending is None else current.phase
+        if self._spec.plan is not None and self._spec.plan.is_hidden:
+            return self._as_ordinary_job(replace(total, phase=phase), stages)
         return replace(total, phase=phase, stages=stages)
+
+    def _as_ordinary_job(self, total: Progress, stages: tuple[StageProgress, ...]) -> Progress:
+        """Count a record as mapped when its call has ended, and not when it was read."""
+        reading, calling, _ = stages
+        is_done = calling.phase in ("done", "skipped")
+        return replace(
+            total,
+            records=reading.records if is_done else calling.records,
+            input_bytes_done=int(total.input_bytes_total * (1 if is_done else calling.fraction)),
+        )
 
     def figures(self, current: Figures) -> Figures:
         """Return the job's figures, from those of its current stage."""
         if not self._ends:
             return current
+        if (limits := self._current.calls) is not None and limits.cache_key:
+            needed, reused = self._stored_input.records, current.records_reused
+            if self._reused is not None:
+                needed = reused = self._reused.summary.records
+            current = replace(current, calls_needed=needed, calls_reused=reused)
         return stage_totals.add_figures(self._ends[-1].figures, current, self._stored_input)
 
     def obsolete_data(self, *, has_ended: bool = False) -> DeleteStageData | None:

@@ -22,7 +22,7 @@ from map_reduce.pipeline import plan
 
 PlanPart = plan.ItemOperation | plan.StageOutput
 
-_NOT_FORM = ("label", "stage", "sides", "sample", "operations")
+_NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
 
 
 class FeedCode(NamedTuple):
@@ -48,7 +48,7 @@ class StageCode(NamedTuple):
 
 def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode]:
     """Return the code of each stage. Raises ConfigError for a missing dependency."""
-    fingerprint = _Fingerprinter(cache).take
+    fingerprint = Fingerprinter(cache).take
     codes = []
     for stage in pipeline.stages:
         output = stage.output
@@ -74,7 +74,7 @@ def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
     return fingerprint._replace(digest=digest, parts={**fingerprint.parts, name: part})
 
 
-class _Fingerprinter:
+class Fingerprinter:
     """Takes the fingerprints of one plan, in which the same functions can occur many times."""
 
     def __init__(self, cache: Cache) -> None:
@@ -95,10 +95,11 @@ class _Fingerprinter:
             form.append((type(part).__name__, data, number))
         identities = tuple(map(id, functions))
         if identities not in self._known:
-            self._known[identities] = self._take_functions(functions)
+            self._known[identities] = self.take_functions(functions)
         return with_part(self._known[identities], "the series of steps", ascii(form))
 
-    def _take_functions(self, functions: list[Any]) -> Fingerprint:
+    def take_functions(self, functions: list[Any]) -> Fingerprint:
+        """Return the fingerprint of some functions, and of what the user has declared."""
         roles = {f"function {number}": function for number, function in enumerate(functions, 1)}
         code = fingerprint_code(roles, Cache(version=self._version))
         # A class or marker that no module has is named by its place, which other feeds have too.
@@ -147,6 +148,8 @@ def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
     are read as fast as an entry, so only the user's functions count there."""
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         return False
+    if any(isinstance(operation, plan.CallItems) for operation in feed.operations):
+        return False  # its results are cached one by one (``calls.py``)
     if not feed.input.stage:
         return bool(feed.operations) or isinstance(output, plan.Shuffle | plan.CountItems)
     combines = isinstance(output, plan.ReduceGroups) and output.combine is not None

@@ -58,6 +58,8 @@ class Lineage:
             stored = None if key == _UNKNOWN or number in lost else store.find(key)
             if stored is not None and stored.tally.skipped and stored.place != place:
                 stored = None
+            if stored is not None and stored.tally.records_skipped and self._planned[number].call:
+                stored = None  # calls that have failed are made again
             contents = filter(None, self._contents(number))
             self.stages[number] = CachedStage(
                 number,

@@ -23,9 +23,11 @@ from map_reduce.messages import (
     CachePlan,
     ObjectTokens,
     PartItems,
+    Stage,
     StageInput,
     derive_key,
 )
+from map_reduce.pipeline.caching.calls import CachedCalls, describe_calls
 from map_reduce.pipeline.caching.code import FeedCode, describe_stages, with_part
 from map_reduce.pipeline.caching.lineage import Lineage, SourceSplits
 from map_reduce.pipeline.caching.restoring import restore_output
@@ -33,6 +35,8 @@ from map_reduce.pipeline.plan import PipelinePlan
 from map_reduce.session.cluster import Session
 
 PLACE_DIGITS = 8
+
+NOTHING_REUSED = "nothing is reused"
 
 
 class _Found(NamedTuple):
@@ -76,6 +80,22 @@ class PipelineCache:
         self._lookup = CacheLookup(access.cache, job_name, options.skip is not None)
         self._store = StageStore(access.cache)
         self._codes = describe_stages(pipeline, options.caching)
+        self._job_name = job_name
+        self._calls = {
+            number: describe_calls(
+                number, stage.name, call.function, options.caching, call.label.number
+            )
+            for number, stage in enumerate(pipeline.stages, 1)
+            if (call := stage.call) is not None
+        }
+
+    def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
+        """Yield the stages, those with managed calls with the key for their results."""
+        for number, stage in enumerate(stages, 1):
+            if stage.calls is None:
+                yield stage
+            else:
+                yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
 
     def prepare(
         self, split_input: SplitInput, job_id: str, put: Callable[[bytes], BlockRef]
@@ -94,11 +114,15 @@ class PipelineCache:
         lineage = self._choose_stages(sources, restore)
         feeds = self._look_up(lineage, sources)
         self._lookup.note_run(CacheUse(tuple(feed.found for feed in feeds)), job_id)
+        sentences = _summarize(lineage, feeds, is_forecast=False)
+        sentences += filter(None, map(self._describe_change, self._calls.values()))
+        for calls in self._calls.values():
+            calls.note_run(self._access.cache, self._job_name, job_id)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
         return CachePlan(
             tuple(feed.cached for feed in feeds),
             tokens,
-            ". ".join(_summarize(lineage, feeds, is_forecast=False)),
+            ". ".join(sentences) or ("" if self._calls else NOTHING_REUSED),
             tuple(stages),
         )
 
@@ -106,7 +130,17 @@ class PipelineCache:
         """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
         sources = _by_source(split_without_storing(self._access, self._inputs, slots))
         lineage = self._choose_stages(sources, lambda stage: True)
-        return _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
+        sentences = _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
+        sentences += (
+            self._describe_change(calls)
+            or f"{calls.name}: would reuse the calls that have succeeded"
+            for calls in self._calls.values()
+            if calls.stage not in lineage.reused
+        )
+        return sentences or [NOTHING_REUSED]
+
+    def _describe_change(self, calls: CachedCalls) -> str:
+        return calls.describe_change(self._access.cache, self._job_name)
 
     def _tokens(self, split_input: SplitInput) -> ObjectTokens:
         tokens = {
@@ -114,6 +148,7 @@ class PipelineCache:
         }
         for code in self._codes:
             tokens.update(code.output.tokens, *(feed.fingerprint.tokens for feed in code.feeds))
+        tokens.update(*(calls.fingerprint.tokens for calls in self._calls.values()))
         return tuple(sorted(tokens))
 
     def _choose_stages(
@@ -198,7 +233,7 @@ def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) 
         sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
     likely = _list_likely(lineage, feeds)
     sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)
-    return sentences or ["nothing is reused"]
+    return sentences
 
 
 def _list_likely(lineage: Lineage, feeds: Sequence[_Found]) -> Iterator[_Found]:

@@ -88,14 +88,20 @@ class SamplingWriter(PairWriter):
         super().__init__(path, digests=digests)
         self._sampled: list[Any] = []
         self._interval = 1
+        self._seen = 0
 
     def flush(self) -> None:
-        end = self.records + len(self.keys)
+        keys = self._list_keys()
+        end = self._seen + len(keys)
         while (position := self._next_position()) < end:
-            self._sampled.append(self.keys[max(0, position - self.records)])
+            self._sampled.append(keys[max(0, position - self._seen)])
             if len(self._sampled) == SAMPLED_KEYS_MAX:
                 self._thin_out()
+        self._seen = end
         super().flush()
+
+    def _list_keys(self) -> list[Any]:
+        return self.keys
 
     def _next_position(self) -> int:
         number = len(self._sampled)

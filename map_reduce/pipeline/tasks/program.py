@@ -163,7 +163,8 @@ class _StageProgram:
         for operation in reversed(operations):
             label = operation.label
             if isinstance(operation, plan.MapBatches):
-                size = operation.size if has_batches else 1
+                cannot_fail = operation.function is plan.keep_batch
+                size = operation.size if has_batches or cannot_fail else 1
                 function = _traced(operation.function, label, task)
                 chain = fusion.in_batches(function, size, label, chain)
             else:
