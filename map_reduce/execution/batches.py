@@ -227,9 +227,8 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 
 def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
     """Read pickled ([keys], [values]), one after another (``reduce/output_writer.py``)."""
-    with (
-        io.BytesIO(split.inline) if split.ref is None else open(_require_block(block), "rb") as file
-    ):
+    is_inline = split.ref is None and not split.pieces
+    with io.BytesIO(split.inline) if is_inline else open(_require_block(block), "rb") as file:
         end = file.seek(0, io.SEEK_END)
         file.seek(0)
         position = 0

@@ -79,3 +79,20 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     is_repeat: bool = False
     tokens: ObjectTokens = ()
     label: str = ""
+
+
+class CallProgress(msgspec.Struct, frozen=True, array_like=True):
+    """The calls of the stage that runs.
+
+    Attributes:
+        per_s: how many have begun in a second, lately.
+        in_flight: those that run.
+        waiting: those that wait for the rate.
+        started, retried: all so far, and those that were not the first for their record.
+    """
+
+    per_s: float = 0.0
+    in_flight: Count = 0
+    waiting: Count = 0
+    started: Count = 0
+    retried: Count = 0

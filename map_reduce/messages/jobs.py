@@ -14,6 +14,7 @@ from map_reduce.messages.base import (
     Seconds,
 )
 from map_reduce.messages.cache import CachePlan
+from map_reduce.messages.calls import CallProgress
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, Split
 from map_reduce.messages.stages import StagePlan, StageProgress
@@ -77,6 +78,8 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     cache: str = ""  # what the job reuses from the cache, for people; "" if it has no cache
     records_reused: int = 0
     entries_unusable: int = 0
+    calls_started: int = 0  # of functions with a concurrency, a rate or retries
+    calls_retried: int = 0
 
 
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):
@@ -202,6 +205,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     attempts_failed: int = 0
     elapsed_s: float = 0.0
     stages: tuple[StageProgress, ...] = ()  # of a pipeline
+    calls: CallProgress | None = None  # while a stage with limits for calls runs; these can fall
 
     @property
     def fraction(self) -> float:

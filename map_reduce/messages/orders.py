@@ -6,6 +6,7 @@ The master sends *orders*, and the nodes send *reports*.
 import msgspec
 
 from map_reduce.messages.base import Busy, Count, Done, No, NodeRequest, Response
+from map_reduce.messages.calls import Allowance
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import JobOver, NoJob
 from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, StartAttempt
@@ -29,7 +30,15 @@ class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     epoch: int
 
 
-Order = StartAttempt | StopAttempt
+class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Change or renew the attempt's share of its stage's concurrency and rate. -> Done, No"""
+
+    attempt: AttemptId
+    epoch: int
+    allowance: Allowance
+
+
+Order = StartAttempt | StopAttempt | AllowCalls
 
 
 class OrderAttempts(NodeRequest, frozen=True):

@@ -59,6 +59,8 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     With a ``first_index``, they are the items of a pipeline, numbered from there: each pair, or
     each value if there are no keys or if the keys are the items' origins (``has_origins``).
+
+    If it has ``pieces``, its data is these bytes and blocks, which a node joins in one file.
     """
 
     inline: bytes
@@ -66,6 +68,7 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     count: int
     first_index: int | None = None
     has_origins: bool = False
+    pieces: tuple[bytes | BlockRef, ...] = ()
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True):
@@ -231,6 +234,11 @@ def get_split_block(split: Split) -> BlockRef | None:
     return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
 
 
+def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
+    """The pieces that a node must join for a split; () if it is in one place."""
+    return split.pieces if isinstance(split, PartItems) else ()
+
+
 def count_split_records(split: Split) -> int | None:
     """The number of records in a split; None if unknown, for example for text."""
     return split.count if isinstance(split, InlineItems | BlockItems | PartItems) else None
@@ -258,6 +266,8 @@ def get_split_bytes(split: Split) -> int:
         return sum(file.size for file in split.files)
     if isinstance(split, UnreadFiles):
         return 0
+    if pieces := get_split_pieces(split):
+        return sum(len(piece) if isinstance(piece, bytes) else piece.size_bytes for piece in pieces)
     if (block := get_split_block(split)) is not None:
         return block.size_bytes
     return len(split.data if isinstance(split, InlineItems) else split.inline)  # type: ignore[union-attr]

@@ -66,6 +66,15 @@ TASKS_SILENT_S = 10.0
 """Seconds without a sign of life after which a master gives a node's attempts to others. Half of
 ``SILENT_AFTER_S``, because running a task twice costs less than removing a member from the ring."""
 
+ALLOWANCE_LEASE_S = TASKS_SILENT_S / 2
+"""An attempt begins no call if its master has not renewed its share of a job's concurrency and rate
+for so long. That is longer than a takeover, and ends before the master gives the attempt up."""
+
+ALLOWANCE_RENEWAL_S = 1.0
+
+ALLOWANCE_TRANSIT_S = 1.0
+"""A master allows this time for an order's way to an attempt, before it reuses its share."""
+
 TASK_UNLISTED_S = 600.0
 """How long a live node can leave an attempt that it was given out of its reports: it has other
 work, and begins the attempt later."""

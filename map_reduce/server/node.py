@@ -22,6 +22,7 @@ transport waits (``jobs/master/long_poll.py``).
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import threading
@@ -82,7 +83,12 @@ from map_reduce.messages import (
     identifier_bytes,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
+from map_reduce.messages.timeouts import (
+    ALLOWANCE_LEASE_S,
+    ITSELF_S_MAX,
+    JOB_UNKNOWN_S,
+    TASKS_SILENT_S,
+)
 from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.replica import LocalReplica
@@ -413,6 +419,8 @@ class Node:
             ended=self._done.job_ended,
             has_free_slot=lambda: self._pool.busy() < config.slots,
             store_stage=partial(store_stage, self.cache, self.blocks, scratch.path),
+            allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
+            reaches_attempts=not self._remote_workers,
         )
         self._masters = MasterRegistry(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)

@@ -18,6 +18,7 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import EntryName
+from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.work import Outcome, Rest, StartAttempt
 from map_reduce.workers.sockets import Socket
@@ -55,6 +56,14 @@ class Recall(_Frame, frozen=True):
     number: int
 
 
+class Allow(_Frame, frozen=True):
+    """The allowance of an attempt. The first one comes just before its Run."""
+
+    number: int
+    allowance: Allowance
+    arrived_s: float  # at the node, by the machine's monotonic clock; its lease counts from then
+
+
 class Ready(_Frame, frozen=True):
     """The process has imported everything and is ready for an attempt."""
 
@@ -75,6 +84,7 @@ class Report(_Frame, frozen=True):
     bytes_in: int
     current: str  # where it is, for users: "line 12 of a.txt"
     written: int = 0  # the process's output up to here is from this attempt or earlier ones
+    calls: CallStatus | None = None
 
 
 class GaveBack(_Frame, frozen=True):
@@ -115,7 +125,7 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall
+ToWorker = Run | Recall | Allow
 FromWorker = Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 

@@ -7,7 +7,7 @@ Like the modules of ``messages``, this has no ``from __future__ import annotatio
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import msgspec
 
@@ -23,6 +23,9 @@ from map_reduce.messages.work import (
     StartAttempt,
     WrittenLine,
 )
+
+if TYPE_CHECKING:
+    from map_reduce.workers.call_link import CallLink
 
 OutputData = Path | bytes | None
 """An attempt's output: a file, which then belongs to the receiver; the bytes of a small map output;
@@ -84,7 +87,7 @@ class Assignment(msgspec.Struct, eq=False):
     A thread of the pool calls the functions, which must not block it: ``ended`` once, with the
     outcome and the output of a map or a large reduce; before that ``gave_back`` if the attempt
     leaves records to others, ``wrote`` with what user code prints, and ``made_entry`` with the name
-    and the file of each entry for the cache.
+    and the file of each entry for the cache. ``calls`` is set if its stage has limits for calls.
     """
 
     order: StartAttempt
@@ -93,6 +96,7 @@ class Assignment(msgspec.Struct, eq=False):
     gave_back: Callable[[Rest], None] = lambda rest: None
     wrote: Callable[[Sequence[WrittenLine]], None] = lambda lines: None
     made_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
+    calls: "CallLink | None" = None
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False
     records: int = 0

@@ -328,7 +328,7 @@ class SchedulerCheck:
         self._shown = shown
         assert PROGRESS_OF_PHASE[before.phase] <= PROGRESS_OF_PHASE[shown.phase]
         for name in shown.__struct_fields__:
-            if name != "phase":
+            if name not in ("phase", "calls"):
                 assert getattr(before, name) <= getattr(shown, name), f"{name} went back"
         assert shown.map_tasks_done <= shown.map_tasks_total
         assert shown.reduce_tasks_done <= shown.reduce_tasks_total

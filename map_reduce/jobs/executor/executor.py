@@ -36,6 +36,7 @@ from map_reduce.jobs.master.context import LocalPeer
 from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     AdoptJob,
+    AllowCalls,
     Answer,
     CheckFunctions,
     DeleteStageData,
@@ -58,6 +59,7 @@ from map_reduce.messages import (
     StopAttempt,
     WholeWork,
     get_split_block,
+    get_split_pieces,
     names,
 )
 from map_reduce.messages.local_files import LocalInput
@@ -169,6 +171,8 @@ class Executor:
         return answer_each(message.orders, self._handle_order)
 
     def _handle_order(self, order: Order) -> Answer:
+        if isinstance(order, AllowCalls):
+            return self.allow(order)
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
     def start(self, order: StartAttempt) -> Answer:
@@ -236,6 +240,17 @@ class Executor:
         self._pool.stop(*msgspec.structs.astuple(attempt))
         return Done()
 
+    def allow(self, order: AllowCalls) -> Answer:
+        """Pass an allowance on to its attempt, unless that has ended."""
+        with self._lock:
+            refusal = self._state.check_epoch(order)
+            link = self._state.call_links.get(order.attempt)
+        if refusal is not None:
+            return refusal
+        if link is not None:
+            link.allow(order.allowance)
+        return Done()
+
     def end_job(self, job_id: str, *, blocks: bool) -> None:
         """Stop the job's attempts and delete what this node keeps for it."""
         with self._lock:
@@ -278,6 +293,8 @@ class Executor:
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
+        if get_split_pieces(work.split):
+            return None
         if order.side_inputs or (isinstance(work, MapWork) and _reads_earlier_work(work)):
             return None
         if order.functions.ref is None:
@@ -312,6 +329,8 @@ class Executor:
             wrote = partial(self._printed.add, order.attempt.job_id)
             local = local._replace(digests=self._outputs.digests)
             assignment = Assignment(order, local, ended, gave_back, wrote)
+            with self._lock:
+                assignment.calls = self._state.call_links.get(order.attempt)
             if (put := self._entry_storer(order)) is not None:
                 uploads = entry_uploads.EntryUploads(self._driver, put)
                 assignment.made_entry = uploads.add

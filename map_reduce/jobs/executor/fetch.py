@@ -33,6 +33,7 @@ from map_reduce.messages import (
     SideInput,
     StartAttempt,
     get_split_block,
+    get_split_pieces,
     names,
 )
 from map_reduce.messages.identifiers import Address
@@ -234,6 +235,12 @@ class NodeInputFetcher:
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
+        if pieces := get_split_pieces(work.split):
+            path = self._make_folder(order) / "split"
+            with open(path, "wb") as file:
+                for piece in pieces:
+                    file.write(piece if isinstance(piece, bytes) else self._blocks.get(piece))
+            return LocalInput(functions, path)
         block = get_split_block(work.split)
         if block is not None:
             folder = self._make_folder(order)

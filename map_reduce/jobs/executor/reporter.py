@@ -12,6 +12,8 @@ from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.executor.state import ExecutorState
 from map_reduce.jobs.master.context import LocalPeer
@@ -161,6 +163,7 @@ class MasterReporter:
         with self._lock:
             orders = list(self._state.orders.values())
             masters = self._state.masters()
+            call_links = dict(self._state.call_links)
             due = self._state.heartbeats_due()
             unreported = [o for o in orders if o.attempt in self._state.unreported]
             with_rests = [o for o in orders if o.attempt in self._state.unreported_rests]
@@ -175,6 +178,8 @@ class MasterReporter:
         by_job: dict[str, list[Running]] = {}
         for order in orders:
             running = progress.get(order.attempt, Running(order.attempt, 0, 0))
+            if (link := call_links.get(order.attempt)) is not None:
+                running = replace(running, calls=link.status)
             by_job.setdefault(order.attempt.job_id, []).append(running)
         for job_id, master in due.items():
             if master in silent:

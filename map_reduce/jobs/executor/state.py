@@ -30,7 +30,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -38,6 +38,7 @@ from map_reduce.jobs.executor.admission import Admission
 from map_reduce.jobs.executor.kept_outcomes import KeptOutcomes
 from map_reduce.messages import (
     AdoptJob,
+    AllowCalls,
     Answer,
     AttemptEnded,
     AttemptId,
@@ -61,6 +62,12 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.workers import call_link
+else:  # only for stages with limits for calls
+    call_link = LazyModule("map_reduce.workers.call_link")
 
 HEARTBEATS_AT_ONCE_MAX = 50
 
@@ -117,6 +124,7 @@ class ExecutorState:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
         self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
+        self.call_links: dict[AttemptId, call_link.CallLink] = {}
         self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
         self._jobs: dict[str, _ServedJob] = {}
         self._refused: dict[str, _RefusedJob] = {}  # jobs that were refused for lack of room
@@ -145,6 +153,8 @@ class ExecutorState:
             return Busy(), False
         self._admission.admit(order.attempt.job_id, self._now_s())
         self.orders[order.attempt] = order
+        if isinstance(order.work, MapWork) and (calls := order.work.calls) is not None:
+            self.call_links[order.attempt] = call_link.CallLink(calls.allowance, self._now_s)
         return Done(), True
 
     def _free_seats(self) -> float:
@@ -228,15 +238,21 @@ class ExecutorState:
 
     def stop_attempt(self, message: StopAttempt) -> No | None:
         """Forget an attempt, which is then ended. Returns a refusal if the order's epoch is old."""
+        if (refusal := self.check_epoch(message)) is None:
+            self._forget(message.attempt)
+        return refusal
+
+    def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
+        """Return a refusal if the order is from an earlier master."""
         job = self._jobs.get(message.attempt.job_id)
         if job is not None and message.epoch < job.epoch:
             return No(f"{job.master} has taken over job {message.attempt.job_id}")
-        self._forget(message.attempt)
         return None
 
     def _forget(self, attempt: AttemptId) -> None:
         for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
             known.pop(attempt, None)
+        self.call_links.pop(attempt, None)
 
     def end_job(self, job_id: str) -> None:
         for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:

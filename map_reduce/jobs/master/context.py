@@ -17,6 +17,7 @@ from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, send_end_job
 from map_reduce.messages import DeleteStageData, EndJob, Order, PastJob
 from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import AnswerCallback
 from map_reduce.transport.threads import run_logging_errors
@@ -78,6 +79,9 @@ class MasterContext(msgspec.Struct, frozen=True):
         ended: called with the last phase of each job whose master is here.
         has_free_slot: whether this node could begin a task now.
         store_stage: stores a stage of a pipeline in the cache. It can take long.
+        allowance_lease_s: how long an attempt can use its share of the limits for calls without a
+            renewal; infinite in a script, which can keep the node's threads from running.
+        reaches_attempts: whether a running attempt can be told a new share; not on an engine.
     """
 
     me: LocalPeer
@@ -99,6 +103,8 @@ class MasterContext(msgspec.Struct, frozen=True):
     ended: Callable[[str], object] = lambda phase: None
     has_free_slot: Callable[[], bool] = lambda: False
     store_stage: Callable[[EndedStage], None] = lambda stage: None
+    allowance_lease_s: float = ALLOWANCE_LEASE_S
+    reaches_attempts: bool = True
 
     def run(self, crew: ThreadGroup, steps: Steps[None]) -> None:
         """Run these steps in threads of the group, or at once if the node is alone."""

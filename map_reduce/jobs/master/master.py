@@ -29,6 +29,7 @@ renewed meanwhile, so a node that can reach the members can take over.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -44,9 +45,9 @@ from map_reduce.jobs.master.adoption import RestoredWorkSearch, collect_holdings
 from map_reduce.jobs.master.context import EndedStage, MasterContext
 from map_reduce.jobs.master.journal import Fenced, Journal
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
-from map_reduce.jobs.master.orders import Orders
+from map_reduce.jobs.master.orders import Orders, without_lease
 from map_reduce.jobs.master.specification import read_specification
-from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start, Stop
+from map_reduce.jobs.scheduling.effects import Allow, Commit, Finish, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import (
     AttemptTaken,
     Cancel,
@@ -454,6 +455,8 @@ class JobMaster:
             near=context.me.member if context.has_free_slot() else None,
             stage=stage,
             timeline=None if previous is None else previous.timeline,
+            allowance_lease_s=context.allowance_lease_s,
+            reaches_attempts=context.reaches_attempts,
         )
 
     def _start_stage(self, first: Event) -> None:
@@ -636,9 +639,14 @@ class JobMaster:
         assert self._orders is not None
         if isinstance(effect, Start):
             assert self._scheduler is not None
+            if self._scheduler.calls is not None and self._may_be_superseded:
+                effect = without_lease(effect)
             self._orders.start(effect, self._scheduler.ledger.stage.side_inputs)
         elif isinstance(effect, Stop):
             self._orders.stop(effect)
+        elif isinstance(effect, Allow):
+            if not self._may_be_superseded:
+                self._orders.allow(effect)
         elif isinstance(effect, Commit):
             with self._lock:
                 self._pending_batch = self._decide_end(effect)
@@ -647,6 +655,11 @@ class JobMaster:
             self._finish_stage(self._stage_end)
         else:
             self._end()
+
+    @property
+    def _may_be_superseded(self) -> bool:
+        """Whether another master may be handing out the limits for calls, unknown to this one."""
+        return math.isfinite(self._context.allowance_lease_s) and self.current_epoch == CUT_OFF
 
     def _decide_end(self, batch: Commit) -> Commit:
         """Return the batch to write: the end of a scheduler is that of a stage, or of the job."""

@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from msgspec.structs import replace
+
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.master.context import OrderPost
-from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.effects import Allow, Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Event
 from map_reduce.messages import (
+    AllowCalls,
     Answer,
     AttemptId,
     Busy,
     Done,
     JobSpec,
+    MapWork,
     No,
     Queued,
     SideInput,
@@ -81,6 +85,12 @@ class Orders:
             order = StopAttempt(attempt, self._epoch)
             self._post.put(node, order, order, partial(_on_stop_answer, effect))
 
+    def allow(self, effect: Allow) -> None:
+        """Send an allowance with the next :meth:`flush`, in place of one that still waits. The
+        answer does not matter: heartbeats show which one the attempt has."""
+        order = AllowCalls(effect.attempt, self._epoch, effect.allowance)
+        self._post.put(effect.node.address, (AllowCalls, effect.attempt), order, lambda _: None)
+
     def flush(self) -> None:
         self._post.flush()
 
@@ -98,6 +108,15 @@ class Orders:
                 reason = f"{node.address} refused it: {answer.reason}"
             log.info("%s did not take %s: %s", node, attempt, reason)
             self._on_event(AttemptRefused(attempt, node, busy=False, reason=reason))
+
+
+def without_lease(effect: Start) -> Start:
+    """Return the start of an attempt that begins no call until its allowance is renewed."""
+    work = effect.work
+    assert isinstance(work, MapWork)
+    assert work.calls is not None
+    calls = replace(work.calls, allowance=replace(work.calls.allowance, lease_s=0.0))
+    return replace(effect, work=replace(work, calls=calls))
 
 
 def _on_stop_answer(effect: Stop, answer: Answer | ClusterError) -> None:

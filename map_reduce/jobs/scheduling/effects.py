@@ -11,7 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from map_reduce.jobs.scheduling.stored import JobEnd, Shard, StageEnd
-from map_reduce.messages import AttemptId, Skipping, Work
+from map_reduce.messages import Allowance, AttemptId, Skipping, Work
 from map_reduce.messages.identifiers import Member
 
 
@@ -31,6 +31,14 @@ class Stop(msgspec.Struct, frozen=True):
 
     node: Member
     attempt: AttemptId
+
+
+class Allow(msgspec.Struct, frozen=True):
+    """Change or renew an attempt's share of the limits for calls. If it is lost, it is repeated."""
+
+    node: Member
+    attempt: AttemptId
+    allowance: Allowance
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -55,4 +63,4 @@ class Finish(msgspec.Struct, frozen=True):
     ending: JobEnd
 
 
-SchedulerEffect = Start | Stop | Commit | Finish
+SchedulerEffect = Start | Stop | Allow | Commit | Finish

@@ -12,9 +12,15 @@ from map_reduce.messages import Counts, Progress
 
 
 class ProgressCounter:
-    """Counts progress. ``records`` (input records) and ``input_bytes`` include those in flight."""
+    """Counts progress. ``records`` (input records) and ``input_bytes`` include those in flight.
 
-    def __init__(self, input_bytes_total: int, started_s: float) -> None:
+    Args:
+        records_total: if not 0, the share of the bytes that is done is that of the records. Slow
+            records are read long before they are done.
+    """
+
+    def __init__(self, input_bytes_total: int, started_s: float, records_total: int = 0) -> None:
+        self._records_total = records_total
         self.records = 0
         self.input_bytes = 0
         self.attempts_failed = 0
@@ -42,7 +48,9 @@ class ProgressCounter:
             maps, mapped, finals, reduced = finals, reduced, 0, 0
         shown, total = self._shown, self._input_bytes_total
         input_bytes = min(self.input_bytes, total) if total else self.input_bytes
-        if maps > shown.map_tasks_total > 0:  # tasks were divided: progress must not drop
+        if self._records_total:
+            input_bytes = min(total, total * self.records // self._records_total)
+        elif maps > shown.map_tasks_total > 0:  # tasks were divided: progress must not drop
             input_bytes = max(input_bytes, total * shown.map_tasks_done // shown.map_tasks_total)
         if 0 < mapped == maps:
             input_bytes = max(input_bytes, total)

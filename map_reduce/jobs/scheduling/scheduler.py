@@ -59,6 +59,8 @@ The rules:
     (``recovery.py``). Recorded failures still count; losses are counted afresh.
 10. **Own clock.** These times only count while the scheduler itself is awake: a pause of its own
     process counts for little, so it does not take all other nodes for dead.
+11. **Limit calls.** In a stage whose function has a concurrency, a rate or retries, an attempt only
+    starts with a share of these limits (``call_stage.py``), and is never backed up or moved.
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
 maps, the loss or return of a node, and the start of a reduce task (its message names every map
@@ -70,6 +72,9 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling import job_failures
 from map_reduce.jobs.scheduling.commits import CommitBatcher
@@ -137,10 +142,17 @@ from map_reduce.messages import (
     RoomAgain,
     Running,
     Source,
+    count_split_records,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.timeouts import NO_NODE_S_MAX, TASK_UNLISTED_S
+from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, NO_NODE_S_MAX, TASK_UNLISTED_S
 from map_reduce.messages.work import HEAVY_S
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.jobs.scheduling import call_stage
+else:  # only for stages with limits for calls
+    call_stage = LazyModule("map_reduce.jobs.scheduling.call_stage")
 
 NO_TASKS = TaskQueue()
 
@@ -166,6 +178,7 @@ class JobScheduler:
         near: the node that gets the first task; None: different ones for different jobs.
         stage: which stage of a pipeline the specification describes (``stages.py``).
         timeline: that of the job's previous stage, to be continued.
+        allowance_lease_s, reaches_attempts: see ``MasterContext``.
     """
 
     def __init__(
@@ -186,6 +199,8 @@ class JobScheduler:
         near: Member | None = None,
         stage: StageTasks = NO_STAGE,
         timeline: TimelineRecorder | None = None,
+        allowance_lease_s: float = ALLOWANCE_LEASE_S,
+        reaches_attempts: bool = True,
     ) -> None:
         self.spec = spec
         self.epoch = epoch
@@ -209,14 +224,28 @@ class JobScheduler:
         self.timeline.begin_stage()
 
         on = backups if spec.rules.backups is None else spec.rules.backups
-        self.backups = BackupPolicy(self.timeout_s, on)
+        self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)
         self.ledger.reduces_per_slot = 0 if on else REDUCE_TASKS_PER_SLOT
-        self._progress = ProgressCounter(spec.input_bytes, now_s - elapsed_s)
+        records = (
+            sum(count_split_records(split) or 0 for split in spec.splits) if stage.calls else 0
+        )
+        self._progress = ProgressCounter(spec.input_bytes, now_s - elapsed_s, records)
         self._running = RunningAttempts(self.nodes, self._progress)
         self._losses = LossTracker(
             self.ledger, self.nodes, self.commits, self._progress, losses_max
         )
         self.attempts = self._running.attempts
+        self.calls: call_stage.CallStage | None = None
+        if stage.calls is not None:
+            self.calls = call_stage.CallStage(
+                spec,
+                self.ledger,
+                self.nodes,
+                self.attempts,
+                epoch=epoch,
+                lease_s=allowance_lease_s,
+                can_change=reaches_attempts,
+            )
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
         self._stall_timeout = StallTimeout(spec, no_node_s_max, now_s)
@@ -270,6 +299,8 @@ class JobScheduler:
                     backs_up=not isinstance(event, AttemptsRunning | AttemptTaken)
                     or self._waits_behind_others(event.node)
                 )
+            if self.calls is not None and isinstance(event, Tick | AttemptEnded | GivenBack):
+                self._effects += self.calls.rebalance(self._waiting_tasks, self._now_s)
             if self._now_s >= self.timeline.next_mark_s:
                 self._mark()
         self._commit()
@@ -279,7 +310,10 @@ class JobScheduler:
 
     def progress(self, now_s: float) -> Progress:
         """The job's progress. It never goes down."""
-        return self._progress.show(self.phase, self.ledger, now_s)
+        progress = self._progress.show(self.phase, self.ledger, now_s)
+        if self.calls is None or self.ending is not None:
+            return progress
+        return replace(progress, calls=self.calls.progress())
 
     def figures(self) -> Figures:
         """The cost of the committed tasks. Takes time in proportion to their number."""
@@ -306,6 +340,8 @@ class JobScheduler:
             if not slots:
                 return
             ledger.cut(self.spec)
+            if self.calls is not None:
+                self.calls.divide_tasks()
             self._fill_queues()
             self._job_step(JobStep.PLANNED)
         elif not (ledger.maps_missing or ledger.reduce_planned) and splits:
@@ -316,7 +352,7 @@ class JobScheduler:
                 self._job_step(JobStep.ALL_MAPPED)
         if ledger.maps_missing or ledger.finals_missing:
             self._assign()
-            if backs_up:
+            if backs_up and self.calls is None:
                 self._back_up()
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
@@ -328,6 +364,9 @@ class JobScheduler:
             restore(self.ledger, self.nodes, self._progress, self.spec, event)
             for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)
+            if self.calls is not None:
+                self.calls.take_over(self._now_s)
+                self.calls.divide_tasks()
             for member, holding in event.holdings.items():
                 self._note_restored(member, holding.restored)
             self._fill_queues()
@@ -400,10 +439,25 @@ class JobScheduler:
 
     def _assign(self) -> None:
         maps = self.ledger.maps_total
-        for task, node in assign_tasks(self._queue, self.nodes, maps, self.sources_per_event_max):
-            if isinstance(task, MapTask):
+        assigned = assign_tasks(self._queue, self.nodes, maps, self.sources_per_event_max)
+        if self.calls is None or not self.calls.shares.is_limited:
+            for task, node in assigned:
                 self._trim_task(task)
-            self._start(task, node)
+                self._start(task, node)
+            return
+        wanted = self.calls.count_startable(self._waiting_tasks)
+        openings = self.calls.shares.openings(wanted, self._now_s)
+        for left, (task, node) in zip(range(openings, 0, -1), assigned, strict=False):
+            self._trim_task(task)
+            self._start(task, node, left)
+
+    @property
+    def _waiting_tasks(self) -> int:
+        """How many map tasks wait. Those with slow records will be cut for all slots."""
+        waiting = len(self.map_queue)
+        if waiting and self.task_sizer.is_heavy:
+            return max(waiting, self.nodes.slots_total)
+        return waiting
 
     def _back_up(self) -> None:
         """Use free slots that no task waits for: move attempts that wait for slots of other nodes,
@@ -430,13 +484,16 @@ class JobScheduler:
             return self.map_queue
         return self.final_queue if self.commits.maps_written else NO_TASKS
 
-    def _start(self, task: Task, node: NodeState) -> None:
+    def _start(self, task: Task, node: NodeState, openings: int = 1) -> None:
+        """Start an attempt. ``openings``: how many share the free limits for calls: rule 11."""
         number = task.attempts_begun
         task.attempts_begun += 1
         index, first = task.place
         stage = self.ledger.stage.number
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
         work = self.ledger.work(task, self._patience_s(task))
+        if self.calls is not None:
+            work = self.calls.begin(id_, task, work, openings, self._now_s)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         skipping = self.retry_policy.skipping(task, node)
@@ -446,15 +503,19 @@ class JobScheduler:
         """How slow input records can be before an attempt gives some back: rule 3."""
         if not isinstance(task, MapTask) or task.settled or task.attempts:
             return math.inf
-        if not self.ledger.stage.records_at_a_time:
+        if not self.ledger.stage.records_at_a_time or (
+            self.calls and self.calls.limits.concurrency
+        ):
             return math.inf
         if self.ledger.is_divided and not self.ledger.room_for_parts(task):
             return math.inf
         return HEAVY_S if task.end is None else self.task_sizer.patience_s
 
-    def _trim_task(self, task: MapTask) -> None:
+    def _trim_task(self, task: Task) -> None:
         """Before a task is given out, cut off what is too much for one node."""
-        if not self.task_sizer.is_heavy or task.settled or (end := task.end) is None:
+        if not self.task_sizer.is_heavy or not isinstance(task, MapTask):
+            return
+        if task.settled or (end := task.end) is None:
             return
         length, waiting = end - task.first, len(self.map_queue) + 1
         records = self.task_sizer.records(length, waiting, self.nodes.slots_total)
@@ -544,13 +605,15 @@ class JobScheduler:
                 self._stop_unwanted(status.attempt, member)
                 continue
             self._running.note(attempt, status, self._now_s)
+            if self.calls is not None and status.calls is not None:
+                self._effects += self.calls.note(attempt, status.calls, self._now_s)
 
     def _on_refused(self, event: AttemptRefused) -> None:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
         node = attempt.node
-        self._drop(attempt, stop=not event.busy, kind="")
+        self._drop(attempt, stop=not event.busy, kind="", is_over=event.busy)
         if event.busy:
             node.heard_s = self._now_s
             self._stall_timeout.served(self._now_s)
@@ -574,7 +637,10 @@ class JobScheduler:
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
         if rest is not None and not self._divide(attempt, rest):
             return
-        self._drop(attempt, kind="failed" if isinstance(outcome, Failed) else task.phase)
+        if self.calls is not None and isinstance(outcome, MapOutput):
+            self.calls.note_output(attempt, outcome.counts)
+        kind = "failed" if isinstance(outcome, Failed) else task.phase
+        self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)
         if isinstance(outcome, Failed):
             self._on_attempt_failed(attempt, outcome)
@@ -622,6 +688,8 @@ class JobScheduler:
     def _on_tick(self) -> None:
         now_s = self._now_s
         self.nodes.wake_rested(now_s)
+        if self.calls is not None:
+            self.calls.sample(now_s)
         for attempt, why in self._running.overdue(
             now_s, self.node_silence_s_max, self.unlisted_s_max
         ):
@@ -667,8 +735,13 @@ class JobScheduler:
         self._stall_timeout.served(self._now_s)
         node.refusals = 0
 
-    def _drop(self, attempt: Attempt, stop: bool = False, kind: str = "stopped") -> None:
-        """Remove an attempt from those in flight. ``kind``: see Span; "" if it never ran."""
+    def _drop(
+        self, attempt: Attempt, stop: bool = False, kind: str = "stopped", is_over: bool = False
+    ) -> None:
+        """Remove an attempt from those in flight. ``kind``: see Span; "" if it never ran.
+        ``is_over``: its node has said that it does not run."""
+        if self.calls is not None:
+            self.calls.end(attempt, self._now_s, may_run=not is_over)
         if kind and not attempt.waits:
             self.timeline.ended(attempt, kind, self._now_s)
         node = self._running.end(attempt, self._now_s)
@@ -679,6 +752,7 @@ class JobScheduler:
         if task.attempts or self.ending is not None:
             return
         task.step(TaskStep.ALL_ATTEMPTS_GONE)
+        task.is_repeat = True
         (self.map_queue if isinstance(task, MapTask) else self.final_queue).put_back(task)
 
     def _stop_unwanted(self, attempt_id: AttemptId, member: Member) -> None:

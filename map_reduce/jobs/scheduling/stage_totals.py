@@ -66,6 +66,7 @@ def add_progress(
         input_bytes_total=input_bytes_total,
         attempts_failed=earlier.attempts_failed + current.attempts_failed,
         elapsed_s=earlier.elapsed_s + current.elapsed_s,
+        calls=current.calls,
     )
 
 
@@ -94,6 +95,8 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         cache=current.cache,
         records_reused=earlier.records_reused + current.records_reused,
         entries_unusable=earlier.entries_unusable + current.entries_unusable,
+        calls_started=earlier.calls_started + current.calls_started,
+        calls_retried=earlier.calls_retried + current.calls_retried,
     )
 
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import accumulate, chain, compress
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -48,6 +49,12 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.jobs.scheduling import call_tasks
+else:  # only for stages with limits for calls
+    call_tasks = LazyModule("map_reduce.jobs.scheduling.call_tasks")
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
@@ -118,6 +125,7 @@ class StageSequence:
             tuple(accumulate(map(len, inputs))),
             tuple(self._side_inputs(stage)),
             earlier,
+            calls=stage.calls,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks
@@ -146,7 +154,11 @@ class StageSequence:
         if read.stage:
             has_origins = self._stages[read.stage - 1].keeps_origins
             parts = self._ends[read.stage - 1].parts
-            return parts_to_splits(parts, as_items=True, has_origins=has_origins)
+            splits = parts_to_splits(parts, as_items=True, has_origins=has_origins)
+            stage = self._current
+            if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
+                return tuple(call_tasks.join_splits(splits))
+            return splits
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
         return self._spec.splits[starts[read.source] : starts[read.source + 1]]

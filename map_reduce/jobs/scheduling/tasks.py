@@ -25,6 +25,7 @@ from map_reduce.jobs.scheduling.states import (
 from map_reduce.jobs.scheduling.stored import Ending
 from map_reduce.messages import (
     AttemptId,
+    CallLimits,
     Counts,
     KeptOutput,
     OutputPart,
@@ -49,6 +50,7 @@ class StageTasks(NamedTuple):
     Attributes:
         input_ends: for each input of the stage, the index after its last split.
         earlier: the tally of all earlier stages.
+        calls: the limits of its calls, if it has any.
     """
 
     number: int = 0
@@ -57,6 +59,7 @@ class StageTasks(NamedTuple):
     input_ends: tuple[int, ...] = ()
     side_inputs: tuple[SideInput, ...] = ()
     earlier: Tally = Tally()
+    calls: CallLimits | None = None
 
 
 NO_STAGE = StageTasks()
@@ -102,6 +105,7 @@ class Task(msgspec.Struct, eq=False):
     last_crash: Suspect | None = None  # the furthest record at which one of these crashed
     evidence: Evidence = NO_EVIDENCE
     readers_only: bool = False  # only nodes that see the job's input files can run it
+    is_repeat: bool = False  # an attempt at its input has ended without an output that counts
 
     def step(self, step: TaskStep) -> None:
         self.state = next_state(self.transitions, self.state, step)
@@ -175,6 +179,7 @@ class MapTask(Task, eq=False, kw_only=True):
             unfit=self.unfit,
             evidence=self.evidence,
             readers_only=self.readers_only,
+            is_repeat=self.is_repeat,
         )
         self.last, self.following, self.size_bytes = at, rest, kept_bytes
         return rest

@@ -37,6 +37,7 @@ from map_reduce.messages import (
     WholeWork,
     count_split_records,
     get_split_block,
+    get_split_pieces,
     names,
 )
 from map_reduce.messages.local_files import LocalInput, LocalSource
@@ -174,6 +175,9 @@ class UserWork:
                 for source in work.sources
             )
             return local._replace(sources=tuple(sources))
+        if isinstance(work, MapWork) and (pieces := get_split_pieces(work.split)):
+            data = (piece if isinstance(piece, bytes) else self._read(piece) for piece in pieces)
+            return local._replace(split=self._write(b"".join(data)))
         if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):
             return local._replace(split=self._write(self._read(block)))
         return local

@@ -45,6 +45,7 @@ from map_reduce.execution.profiler import (
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
+from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.work import (
     Failed,
     MapOutput,
@@ -66,6 +67,7 @@ from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
+    Allow,
     Ended,
     EntryMade,
     FromWorker,
@@ -142,6 +144,7 @@ class WorkerProcess:
         # the list, to begin it or to give it back, owns it. An attempt that was given back can come
         # again, in another list: the old entry must not start it.
         self._waiting: dict[int, list[Run]] = {}
+        self._trackers: dict[int, ProgressTracker] = {}  # of attempts with allowances, to their end
         self._running: Run | None = None
         self._tracker = ProgressTracker()
         self._watch = TimeSampler()
@@ -168,7 +171,7 @@ class WorkerProcess:
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
             watch = TimeSampler(timer, profile, self._watch.waits_in)
-            self._tracker, self._watch = ProgressTracker(), watch
+            self._tracker, self._watch = self._trackers.get(run.number) or ProgressTracker(), watch
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
             if self._run(run, leftovers):
@@ -215,6 +218,7 @@ class WorkerProcess:
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome, path = describe_exception(error, run.order.attempt, self._node, mb_max), None
         self._running = None
+        self._trackers.pop(run.number, None)
         if trace is not None:
             trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
@@ -285,12 +289,13 @@ class WorkerProcess:
                     self._connection.send(GaveBack(run.number, rest))
                 tracker.window.end_piece_if_due(now_s)
             if events:
-                report_s = now_s
                 if not _READER.receive(self._connection.socket):
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-            elif run is not None and now_s - report_s >= REPORT_INTERVAL_S:
+                    if not isinstance(message, Allow):  # these can come faster than reports go
+                        report_s = now_s
+            if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
                 self._connection.send(_build_report(run, tracker, self._output.position()))
 
@@ -301,7 +306,11 @@ class WorkerProcess:
         return None if prints else tracker.share(now_s)
 
     def _handle_message(self, message: ToWorker) -> None:
-        if isinstance(message, Recall):
+        if isinstance(message, Allow):
+            lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
+            tracker = self._trackers.setdefault(message.number, ProgressTracker())
+            tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))
+        elif isinstance(message, Recall):
             given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:
                 del self._waiting[message.number]
@@ -324,7 +333,10 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
         current = sanitize_text(tracker.current)
     except Exception:  # noqa: BLE001  user code makes the text of a key
         current = ""
-    return Report(run.number, tracker.records, tracker.bytes_in, current, written)
+    latest, calls = tracker.allowance, tracker.call_status()
+    if calls is None and latest is not None:  # its calls will begin with that allowance
+        calls = CallStatus(latest[0])
+    return Report(run.number, tracker.records, tracker.bytes_in, current, written, calls)
 
 
 def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:

@@ -33,6 +33,7 @@ from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
+    Allow,
     Ended,
     EntryMade,
     FromWorker,
@@ -226,7 +227,21 @@ class Slot:
         """Send the task to the process, which is ready, to run now or next."""
         assert self._worker is not None
         folder = self._worker.folder_for(task)
+        if task.calls is not None:
+            task.calls.connect(self._wake_unless_closing)
+            self._send_allowance(task)
         self._worker.send(Run(task.number, task.order, task.local, folder))
+
+    def _send_allowance(self, task: Assignment) -> None:
+        """Send the process the task's allowance, if there is a new one."""
+        assert self._worker is not None
+        if task.calls is not None and (latest := task.calls.take()) is not None:
+            self._worker.send(Allow(task.number, *latest))
+
+    def _wake_unless_closing(self) -> None:
+        with self._lock:
+            if not self.closing:
+                self.wake()
 
     def _send_ahead(self, current: Assignment) -> None:
         """Send the next attempt to the process ahead, if that is useful."""
@@ -282,6 +297,7 @@ class Slot:
         if not worker.recalling:
             self._send_ahead(task)
         while True:
+            self._send_allowance(task)
             until_s = deadline_s
             if self._sent_ahead is not None and not worker.recalling:
                 until_s = min(deadline_s, began_s + SLOW_ATTEMPT_S)
@@ -372,13 +388,16 @@ class Slot:
         return path
 
     def _note_progress(self, task: Assignment, report: Report) -> bool:
-        """Note a report. Returns whether the attempt has reached another record or key."""
+        """Note a report. Returns whether the attempt has reached another record or key, or waits
+        for calls, whose time limits it watches itself."""
         if report.number != task.number:
             return False
         with self._lock:
             moved = report.records != task.records
             task.records, task.bytes_in = report.records, report.bytes_in
             task.current = report.current
+        if task.calls is not None and report.calls is not None:
+            moved |= task.calls.note(report.calls)
         return moved
 
     def _is_unwanted(self, task: Assignment) -> bool:

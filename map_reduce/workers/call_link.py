@@ -1,0 +1,66 @@
+"""Carries allowances from a node to one attempt, and the status of its calls back."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from map_reduce.messages.calls import Allowance, CallStatus
+
+
+class CallLink:
+    """Exists from an attempt's order on, also while its input is fetched and while it waits for a
+    slot. Safe to use from many threads.
+
+    Args:
+        now_s: monotonic seconds.
+    """
+
+    def __init__(self, allowance: Allowance, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._lock = threading.Lock()
+        self._allowance = allowance
+        self._arrived_s = now_s()
+        self._is_new = True
+        self._status = CallStatus(allowance)
+        self._on_change: Callable[[], None] | None = None
+
+    def allow(self, allowance: Allowance) -> None:
+        """Take a new or renewed allowance, unless a later one has come already."""
+        with self._lock:
+            if allowance.version < self._allowance.version:
+                return
+            self._allowance, self._arrived_s, self._is_new = allowance, self._now_s(), True
+            if (on_change := self._on_change) is None:  # no worker knows an earlier one
+                self._status = CallStatus(allowance)
+        if on_change is not None:
+            on_change()
+
+    def connect(self, on_change: Callable[[], None]) -> None:
+        """Note that a worker gets the attempt. From now on, only it can confirm an allowance."""
+        with self._lock:
+            self._on_change, self._is_new = on_change, True
+
+    def take(self) -> tuple[Allowance, float] | None:
+        """Return the allowance and the time of its arrival, if the worker does not have it yet."""
+        with self._lock:
+            is_new, self._is_new = self._is_new, False
+            return (self._allowance, self._arrived_s) if is_new else None
+
+    def note(self, status: CallStatus) -> bool:
+        """Note the worker's report. Returns whether the attempt is waiting for its calls."""
+        with self._lock:
+            earlier, self._status = self._status, status
+        return status.beats != earlier.beats
+
+    @property
+    def status(self) -> CallStatus:
+        """The latest status. If the lease has run out, its allowance is empty: a new master must
+        not renew a share that the previous one may have given away."""
+        with self._lock:
+            status = self._status
+            if self._now_s() - self._arrived_s < self._allowance.lease_s:
+                return status
+        return replace(status, allowance=replace(status.allowance, calls=0, rate_per_s=0.0))
