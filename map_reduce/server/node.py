@@ -420,7 +420,7 @@ class Node:
             has_free_slot=lambda: self._pool.busy() < config.slots,
             store_stage=partial(store_stage, self.cache, self.blocks, scratch.path),
             allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
-            reaches_attempts=not self._remote_workers,
+            reaches_attempts=self._remote_workers is None,
         )
         self._masters = MasterRegistry(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)
