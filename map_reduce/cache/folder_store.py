@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import io
 import os
 import shutil
 import stat
@@ -18,8 +19,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from map_reduce.blocks.disk_space import DiskSpace, measure
+from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
 from map_reduce.cache.folder_space import FolderSpace, StoredKey, open_private, stored_keys
 from map_reduce.cache.store import (
@@ -33,7 +36,6 @@ from map_reduce.cache.store import (
 )
 from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
-from map_reduce.util.fs import sync_path
 from map_reduce.util.lazy import LazyLogger
 
 log = LazyLogger(__name__)
@@ -63,6 +65,7 @@ class FolderStore:
         self._keys, self._new = self._folder / "keys", self._folder / "new"
         self._limit_bytes = limit_mb << 20
         self._space = FolderSpace(self._folder, self._keys, self._limit_bytes, measure)
+        self._sync = DelayedSync()
         self._warned = threading.Lock()  # taken by the first warning, and never released
         self._has_swept = False
 
@@ -96,27 +99,44 @@ class FolderStore:
         return entries
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
-        if not (is_key(entry.key) and is_entry_name(entry.name)):
-            return None
-        stored = self._keys / entry.key / entry.name
         try:
-            self._check_private()
-            # A copy gets the group and mode that workers need. An open file outlasts its eviction.
-            with open(stored, "rb") as file:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                with open(path, "wb") as target:
-                    if read_entry(entry.key, entry.name, file, target):
-                        return path
-                log.info("the cache entry %s is damaged, and is deleted", stored)
-                if os.path.samestat(os.fstat(file.fileno()), stored.stat()):
-                    stored.unlink()
-        except FileNotFoundError:
-            log.debug("the cache entry %s is gone", stored)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with open(path, "wb") as target:  # a copy gets the group and mode that workers need
+                if self._copy(entry, target):
+                    return path
         except OSError as error:
-            self._warn("read", error)
+            self._report_unread(entry, error)
         with suppress(OSError):
             path.unlink()
         return None
+
+    def read(self, entry: CacheEntry) -> bytes | None:
+        target = io.BytesIO()
+        try:
+            return target.getvalue() if self._copy(entry, target) else None
+        except OSError as error:
+            self._report_unread(entry, error)
+            return None
+
+    def _copy(self, entry: CacheEntry, target: BinaryIO) -> bool:
+        """Copy an entry's bytes, and return whether they are intact. Raises OSError."""
+        if not (is_key(entry.key) and is_entry_name(entry.name)):
+            return False
+        self._check_private()
+        stored = f"{self._keys}/{entry.key}/{entry.name}"
+        with open(stored, "rb") as file:  # an open file outlasts its eviction
+            if read_entry(entry.key, entry.name, file, target):
+                return True
+            log.info("the cache entry %s is damaged, and is deleted", stored)
+            if os.path.samestat(os.fstat(file.fileno()), os.stat(stored)):
+                os.unlink(stored)
+        return False
+
+    def _report_unread(self, entry: CacheEntry, error: OSError) -> None:
+        if isinstance(error, FileNotFoundError):
+            log.debug("the cache entry %s/%s is gone", entry.key, entry.name)
+        else:
+            self._warn("read", error)
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         try:
@@ -143,16 +163,12 @@ class FolderStore:
             with open(path, "rb") as source, open(new, "xb", opener=open_private) as file:
                 fcntl.flock(file, fcntl.LOCK_EX)
                 write_entry(key, name, label, source, file)
-                os.fsync(file.fileno())
-                is_new_key = not folder.exists()
                 folder.mkdir(mode=0o700, exist_ok=True)
                 new.replace(folder / name)
         except BaseException:
             new.unlink(missing_ok=True)
             raise
-        sync_path(folder)
-        if is_new_key:
-            sync_path(self._keys)
+        self._sync.add(folder / name, folder, self._keys)
 
     def _prepare(self) -> None:
         """Make the folders, also after the cache was cleared."""
@@ -161,7 +177,7 @@ class FolderStore:
             _check_private(self._root)
             for folder in (self._folder, self._keys, self._new):
                 folder.mkdir(mode=0o700, exist_ok=True)
-                sync_path(folder.parent)
+                self._sync.add(folder.parent)
         self._check_private()
         if not self._has_swept:
             self._has_swept = True

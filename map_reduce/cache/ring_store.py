@@ -106,6 +106,15 @@ class RingStore:
             path.unlink()
         return None
 
+    def read(self, entry: CacheEntry) -> bytes | None:
+        if entry.ref is None:
+            return None
+        try:
+            return self._reader.get(entry.ref)
+        except (MapReduceError, OSError) as error:
+            log.info("the cache entry %s cannot be read: %s", entry.ref.name, error)
+            return None
+
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         try:
             if not (is_key(key) and is_entry_name(name)):

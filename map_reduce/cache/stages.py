@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -56,7 +55,10 @@ class StageStore:
             return
         keeps_output = cached.keeps_output or stored.summary.is_broadcast
         try:
-            with self._temporary_path() as path:
+            with tempfile.TemporaryDirectory(
+                prefix="map-reduce-stage-", dir=self._scratch
+            ) as folder:
+                path = Path(folder, "entry")
                 for name in _write_output(*output, blocks, path) if keeps_output else ():
                     if not (is_wanted() and self._store.put(stored.edition, name, path, owner)):
                         return
@@ -84,20 +86,10 @@ class StageStore:
 
     def read(self, entry: CacheEntry) -> bytes | None:
         """Return the bytes of an entry; None if it is gone or damaged."""
-        try:
-            with self._temporary_path() as path:
-                return None if self._store.fetch(entry, path) is None else path.read_bytes()
-        except OSError as error:
-            log.info("an entry of the cache cannot be read: %s", error)
-            return None
+        return self._store.read(entry)
 
     def _entries(self, key: str) -> dict[str, CacheEntry]:
         return {entry.name: entry for entry in self._store.find([key]).get(key, ())}
-
-    @contextmanager
-    def _temporary_path(self) -> Iterator[Path]:
-        with tempfile.TemporaryDirectory(prefix="map-reduce-stage-", dir=self._scratch) as folder:
-            yield Path(folder, "entry")
 
 
 def _write_output(

@@ -45,9 +45,12 @@ class CacheStore(Protocol):
         Returns None if the entry is gone or damaged. A damaged entry is not found again.
         """
 
+    def read(self, entry: CacheEntry) -> bytes | None:
+        """Return an entry's bytes; None if it is gone or damaged, as with :meth:`fetch`."""
+
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
-        """Store a file, so that it outlasts a loss of power. The file is moved or deleted.
-        It replaces an entry with the same key and name.
+        """Store a file. It outlasts a kill at once, and a loss of power after about a second. The
+        file is moved or deleted. It replaces an entry with the same key and name.
 
         Returns whether it was stored.
         """

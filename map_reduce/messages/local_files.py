@@ -15,6 +15,13 @@ class LocalSource(NamedTuple):
     length_bytes: int
 
 
+class LocalEntry(NamedTuple):
+    """An entry of the cache: a local file or, without a path, the bytes themselves."""
+
+    path: Path | None
+    data: bytes = b""
+
+
 class LocalInput(NamedTuple):
     """The local files with an attempt's fetched input.
 
@@ -32,6 +39,6 @@ class LocalInput(NamedTuple):
     sources: tuple[LocalSource, ...] = ()
     digests: bool = True
     side_inputs: tuple[Path, ...] = ()
-    entries: tuple[Path | None, ...] = ()
+    entries: tuple[LocalEntry | None, ...] = ()
     journals: tuple[Path, ...] = ()
     cached_calls: Path | None = None

@@ -76,6 +76,9 @@ class LazyCache:
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
         return self._opened().fetch(entry, path)
 
+    def read(self, entry: CacheEntry) -> bytes | None:
+        return self._opened().read(entry)
+
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         return self._opened().put(key, name, path, owner)
 

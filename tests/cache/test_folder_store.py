@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import queue
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -11,7 +12,7 @@ import pytest
 
 from map_reduce import ServerInterface
 from map_reduce.blocks.disk_space import DiskSpace
-from map_reduce.cache import folder_space
+from map_reduce.cache import delayed_sync, folder_space
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli import run
@@ -59,6 +60,7 @@ def test_a_folder_of_others_is_refused_with_one_warning(folder, problem, caplog,
         monkeypatch.setattr(os, "geteuid", lambda: folder.stat().st_uid + 1)
     assert store.find([A]) == {}
     assert store.fetch(entry, folder.parent / "out") is None
+    assert store.read(entry) is None
     assert not put(store, folder, B)
     assert caplog.text.count(problem) == 1
 
@@ -66,15 +68,33 @@ def test_a_folder_of_others_is_refused_with_one_warning(folder, problem, caplog,
 @pytest.mark.parametrize(
     "damage", [lambda b: b[:-1], lambda b: b[:-1] + b"!", lambda b: bytes(len(b)), lambda b: b""]
 )
-def test_a_damaged_entry_is_deleted(folder, damage):
+@pytest.mark.parametrize("to_file", [False, True])
+def test_a_damaged_entry_is_deleted(folder, damage, to_file):
     store = FolderStore(folder, 1)
     put(store, folder, A)
     [entry] = store.find([A])[A]
     path = folder / "entries-1/keys" / A / "n"
     path.write_bytes(damage(path.read_bytes()))
-    assert store.fetch(entry, folder.parent / "out") is None
+    assert (store.fetch(entry, folder.parent / "out") if to_file else store.read(entry)) is None
     assert not path.exists()
     assert not (folder.parent / "out").exists()
+
+
+def test_entries_and_their_names_reach_the_disk_even_after_an_error(folder, monkeypatch):
+    synced = queue.SimpleQueue()
+
+    def sync_path(path):
+        synced.put(path)
+        raise FileNotFoundError
+
+    monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)
+    monkeypatch.setattr(delayed_sync, "sync_path", sync_path)
+    store, keys = FolderStore(folder, 1), folder / "entries-1/keys"
+    for key in (A, B):
+        put(store, folder, key)
+        missing = {keys / key / "n", keys / key, keys}
+        while missing:
+            missing.discard(synced.get(timeout=30))
 
 
 def test_leftovers_go_but_running_work_stays(folder):

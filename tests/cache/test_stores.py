@@ -55,11 +55,11 @@ def put(tmp_path):
 @pytest.fixture
 def read(tmp_path):
     def read(store, *keys):
-        return {
-            (key, entry.name): store.fetch(entry, tmp_path / "fetched" / "entry").read_bytes()
-            for key, entries in store.find(keys).items()
-            for entry in entries
-        }
+        entries = [entry for own in store.find(keys).values() for entry in own]
+        for entry in entries:
+            path = store.fetch(entry, tmp_path / "fetched" / "entry")
+            assert path.read_bytes() == store.read(entry)
+        return {(entry.key, entry.name): store.read(entry) for entry in entries}
 
     return read
 

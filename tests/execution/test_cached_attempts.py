@@ -29,7 +29,7 @@ from map_reduce.messages import (
     Skipping,
     TextFormat,
 )
-from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.local_files import LocalEntry, LocalInput
 
 KEY = "0" * 32
 RECORDS = 40
@@ -52,11 +52,15 @@ class Runs:
         entries = [CacheEntry(KEY, name, 0) for name in self.entries]
         return choose_ranges(entries, place, combining or Combining(), skips=skips)
 
+    def fetch(self, cached, in_memory):
+        path = self.entries[cached.entry.name]
+        return LocalEntry(None, path.read_bytes()) if in_memory else LocalEntry(path)
+
     def run(self, functions, cuts=(), partitions=2, lost=(), skipping=None, ranges=None):
         """Map the split in tasks that are cut here, and return the results."""
         ranges = self.ranges() if ranges is None else ranges
         files = {
-            cached: None if number in lost else self.entries[cached.entry.name]
+            cached: None if number in lost else self.fetch(cached, in_memory=number % 2 == 0)
             for number, cached in enumerate(ranges)
         }
         mapped, self.outputs = [], []

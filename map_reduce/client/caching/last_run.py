@@ -50,10 +50,9 @@ def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun
     key = _key(job_name, feed)
     for entry in store.find([key]).get(key, ()):
         try:
-            with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
-                if (path := store.fetch(entry, Path(folder, _NAME))) is not None:
-                    return msgpack_decoder(FeedRun).decode(path.read_bytes())
-        except (OSError, *NOT_DECODABLE) as error:
+            if (data := store.read(entry)) is not None:
+                return msgpack_decoder(FeedRun).decode(data)
+        except NOT_DECODABLE as error:
             log.info("the last run of %s cannot be read: %s", job_name, error)
     return None
 

@@ -35,7 +35,7 @@ from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.cache import CachedRange
 from map_reduce.messages.entry_names import ADDED_UP, OutputName
-from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import get_split_bytes
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally
 from map_reduce.messages.work import Counts, MapOutput, MapWork
@@ -81,7 +81,7 @@ class CachedAttempt:
     ) -> None:
         assert work.cache is not None
         self._work, self._cache = work, work.cache
-        self._files = local.entries
+        self._entries = local.entries
         self._output = output
         self._tracker = tracker
         self._functions = functions
@@ -108,23 +108,23 @@ class CachedAttempt:
 
     def _add_pieces(self) -> None:
         position = self._work.first
-        for cached, path in zip(self._cache.split.ranges, self._files, strict=True):
+        for cached, entry in zip(self._cache.split.ranges, self._entries, strict=True):
             if cached.first >= self._work.first:
                 self._map_gap(position, cached.first)
                 if self._last is not None and self._last <= cached.first:
                     return
-                self._restore(cached, path)
+                self._restore(cached, entry)
             if cached.last is None:
                 return
             position = cached.last
         self._map_gap(position, None)
 
-    def _restore(self, cached: CachedRange, path: Path | None) -> None:
+    def _restore(self, cached: CachedRange, entry: LocalEntry | None) -> None:
         """Add an entry's output, or map its records if it is of no use."""
         name = OutputName.parse(cached.entry.name)
         assert name is not None
-        summary = None if path is None else read_summary(path)
-        if path is None or summary is None or (self._work.again and name.combiner == ADDED_UP):
+        summary = None if entry is None else read_summary(entry)
+        if entry is None or summary is None or (self._work.again and name.combiner == ADDED_UP):
             self._count(entries_unusable=int(summary is None))
             position: int | None = cached.first
             while position is not None and position != cached.last:
@@ -135,7 +135,7 @@ class CachedAttempt:
         adopt_tokens(summary.tokens, tokens)
         is_current = summary.partitions == self._work.partitions and summary.tokens == tokens
         as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
-        self._joiner.add(PieceOutput(path, summary.size_bytes, is_current, as_ones))
+        self._joiner.add(PieceOutput(entry, summary.size_bytes, is_current, as_ones))
         self._tallies.append(summary.tally)
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
@@ -162,7 +162,7 @@ class CachedAttempt:
         counts, kept = piece.output.counts, piece.output.kept
         if kept is not None and kept.part.ref is None:
             path.write_bytes(kept.part.inline)
-        has_sums = self._joiner.add(PieceOutput(path, counts.bytes_out))
+        has_sums = self._joiner.add(PieceOutput(LocalEntry(path), counts.bytes_out))
         self._tallies.append(piece.output.tally)
         self._count(
             records_in=counts.records_in,

@@ -10,10 +10,11 @@ store checks the file's bytes.
 
 from __future__ import annotations
 
+import io
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -21,6 +22,7 @@ from map_reduce.execution.shuffle.segments import HEADER, SegmentHeader, read_he
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ObjectTokens
+from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.tally import Tally
 
 _LENGTH_BYTES = 4
@@ -48,10 +50,10 @@ def append_summary(path: Path, summary: OutputSummary) -> None:
         file.write(data + len(data).to_bytes(_LENGTH_BYTES, "big"))
 
 
-def read_summary(path: Path) -> OutputSummary | None:
+def read_summary(entry: LocalEntry) -> OutputSummary | None:
     """Return the summary of an entry; None if it cannot be read, or has another format."""
     try:
-        with open(path, "rb") as file:
+        with _open(entry) as file:
             file.seek(-_LENGTH_BYTES, os.SEEK_END)
             length = int.from_bytes(file.read(), "big")
             start = file.seek(-_LENGTH_BYTES - length, os.SEEK_END)
@@ -61,17 +63,21 @@ def read_summary(path: Path) -> OutputSummary | None:
     return summary if summary.size_bytes == start else None
 
 
-def read_segments(path: Path, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
+def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
     """Yield the segments of an output: each header, and the segment's bytes including it."""
-    with open(path, "rb") as file:
+    with _open(entry) as file:
         while file.tell() < size_bytes:
             start = file.read(HEADER.size)
             header = read_header(start, "an entry of the cache")
             yield header, start + file.read(header.body_bytes)
 
 
-def read_pairs(path: Path, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
+def read_pairs(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
     """Yield the keys and the values of an output that is not shuffled, in order."""
-    with open(path, "rb") as file:
+    with _open(entry) as file:
         while file.tell() < size_bytes:
             yield load(file, "the items in the cache")
+
+
+def _open(entry: LocalEntry) -> BinaryIO:
+    return io.BytesIO(entry.data) if entry.path is None else open(entry.path, "rb")

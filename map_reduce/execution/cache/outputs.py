@@ -18,6 +18,7 @@ from map_reduce.execution.shuffle.keys import are_plain, assign_partitions, hash
 from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
+from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.work import KeptOutput
 
 HELD_BYTES_MAX = 1 << 20
@@ -25,14 +26,14 @@ HELD_BYTES_MAX = 1 << 20
 
 
 class PieceOutput(NamedTuple):
-    """The first ``size_bytes`` of a file, with the output of some records.
+    """The first ``size_bytes`` of an entry, with the output of some records.
 
     Attributes:
         is_current: whether its segments can be passed on as they are.
         as_ones: whether each of its values has to be replaced by 1, for a job that counts them.
     """
 
-    path: Path
+    entry: LocalEntry
     size_bytes: int
     is_current: bool = True
     as_ones: bool = False
@@ -72,7 +73,7 @@ class SegmentJoiner:
 
     def add(self, piece: PieceOutput) -> bool:
         has_sums = False
-        for header, data in read_segments(piece.path, piece.size_bytes):
+        for header, data in read_segments(piece.entry, piece.size_bytes):
             has_sums = has_sums or header.added
             self._values += header.values
             if piece.is_current and not piece.as_ones:
@@ -132,7 +133,7 @@ class PairJoiner:
         self._partitions = partitions
 
     def add(self, piece: PieceOutput) -> bool:
-        for keys, values in read_pairs(piece.path, piece.size_bytes):
+        for keys, values in read_pairs(piece.entry, piece.size_bytes):
             self._writer.keys.extend(keys)
             self._writer.values.extend(values)
             self._writer.flush()

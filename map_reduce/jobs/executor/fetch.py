@@ -36,7 +36,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalEntry, LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove
@@ -177,17 +177,23 @@ class NodeInputFetcher:
         entries = tuple(self._fetch_entries(order))
         return self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
 
-    def _fetch_entries(self, order: StartAttempt) -> Iterator[Path | None]:
-        """Yield a file for each entry of the cache that begins within the attempt's records."""
+    def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
+        """Yield each entry of the cache that begins within the attempt's records. Small ones stay
+        in memory, since making and deleting a file takes longer than their task."""
         work = order.work
         if not isinstance(work, MapWork) or work.cache is None:
             return
+        room_bytes = SMALL_BYTES_MAX
         for number, cached in enumerate(work.cache.split.ranges):
             if self._cache is None or cached.first < work.first:
                 yield None
+            elif cached.entry.size_bytes <= room_bytes:
+                room_bytes -= cached.entry.size_bytes
+                data = self._cache.read(cached.entry)
+                yield None if data is None else LocalEntry(None, data)
             else:
                 path = self._make_folder(order) / f"entry-{number}"
-                yield self._cache.fetch(cached.entry, path)
+                yield LocalEntry(path) if self._cache.fetch(cached.entry, path) else None
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""
