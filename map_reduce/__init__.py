@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         WholeFiles,
     )
     from map_reduce.job import Cache, Job, Options, Skip
+    from map_reduce.pickling.skipped_records import SkippedRecord
     from map_reduce.pipeline.collection import Pipeline
     from map_reduce.pipeline.handle import PipelineHandle
 
@@ -51,6 +52,7 @@ __all__ = [
     "Retry",
     "ServerInterface",
     "Skip",
+    "SkippedRecord",
     "TextRecords",
     "WholeFiles",
     "__version__",
@@ -66,6 +68,7 @@ _HOMES = {
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),
     "job": ("Cache", "Job", "Options", "Skip"),
+    "pickling.skipped_records": ("SkippedRecord",),
     "pipeline.collection": ("Pipeline",),
     "pipeline.handle": ("PipelineHandle",),
 }

@@ -67,15 +67,18 @@ class Skip(msgspec.Struct, frozen=True):
 
     @staticmethod
     def parse(text: str) -> Skip | None:
-        """Parse "fail" (None), "skip:10" or "skip:1%". Raises ConfigError for other texts."""
+        """Parse "fail" (None), "skip", "skip:10" or "skip:1%". Raises ConfigError for others."""
         if text == "fail":
             return None
+        if text == "skip":
+            return Skip(share=1.0)
         if match := re.fullmatch(r"skip:(\d+)", text):
             return Skip(up_to=int(match[1]))
         if match := re.fullmatch(r"skip:(\d+(?:\.\d+)?)%", text):
             return Skip(share=float(match[1]) / 100)
         raise ConfigError(
-            f"on_bad_record is {text!r}; it can be 'fail', 'skip:10' (up to ten) or 'skip:1%'"
+            f"on_bad_record is {text!r}; it can be 'fail', 'skip:10' (up to ten) or 'skip:1%', "
+            "or 'skip' for any number"
         )
 
 
@@ -115,7 +118,7 @@ class Options(msgspec.Struct, frozen=True):
 
     Args:
         on_bad_record: "fail", the default; or how many bad records can be left out of the result:
-            ``Skip(up_to=10)`` or "skip:10", ``Skip(share=0.01)`` or "skip:1%".
+            ``Skip(up_to=10)`` or "skip:10", ``Skip(share=0.01)`` or "skip:1%"; "skip" for all.
         timeout_s: seconds that one record or key can take; by default ``MR_MAX_TASK_TIMEOUT`` of
             the cluster.
         memory_mb_max: MiB that a worker process can use. If a node has a lower limit, that holds.

@@ -3,6 +3,7 @@
     the stage's key   manifest     its ``StoredStage``, which names an edition
     the edition       0, 1, 2, …   the splits of its output
                       sample       the samples of its keys, joined
+                      bad-0, …     the blocks with its bad records
 
 The manifest is stored last. It stays useful without the other entries, because the keys of later
 stages depend on its edition.
@@ -13,6 +14,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -57,7 +59,8 @@ class StageStore:
         keeps_output = cached.keeps_output or stored.summary.is_broadcast
         try:
             with self._temporary_path() as path:
-                for name in _write_output(*output, blocks, path) if keeps_output else ():
+                written = _write_output(*output, blocks, path) if keeps_output else ()
+                for name in chain(written, _write_bad_records(stored, blocks, path)):
                     if not (is_wanted() and self._store.put(stored.edition, name, path, owner)):
                         return
                 path.write_bytes(msgspec.msgpack.encode(stored))
@@ -82,6 +85,13 @@ class StageStore:
         entries = self._entries(stored.edition)
         return [entries[name] for name in names] if entries.keys() >= set(names) else None
 
+    def find_bad_records(self, stored: StoredStage) -> list[CacheEntry] | None:
+        """Return the entries with what a stage has left out; None if one is missing."""
+        if not stored.tally.skipped:
+            return []
+        names, entries = _bad_record_names(stored), self._entries(stored.edition)
+        return [entries[name] for name in names] if names and entries.keys() >= set(names) else None
+
     def read(self, entry: CacheEntry) -> bytes | None:
         """Return the bytes of an entry; None if it is gone or damaged."""
         try:
@@ -98,6 +108,17 @@ class StageStore:
     def _temporary_path(self) -> Iterator[Path]:
         with tempfile.TemporaryDirectory(prefix="map-reduce-stage-", dir=self._scratch) as folder:
             yield Path(folder, "entry")
+
+
+def _bad_record_names(stored: StoredStage) -> list[str]:
+    return [f"bad-{number}" for number in range(len(stored.tally.bad_blocks))]
+
+
+def _write_bad_records(stored: StoredStage, blocks: RingBlocks, path: Path) -> Iterator[str]:
+    """Do for the stage's bad records what :func:`_write_output` does."""
+    for name, ref in zip(_bad_record_names(stored), stored.tally.bad_blocks, strict=True):
+        blocks.fetch(ref, path)
+        yield name
 
 
 def _write_output(

@@ -65,6 +65,12 @@ def add_output_flags(command: argparse.ArgumentParser) -> None:
         metavar="N",
         help="only the N results with the largest values",
     )
+    add(
+        "--bad-records",
+        action=StoreOnce,
+        metavar="FILE",
+        help="save all records that were left out, with their errors, as JSON Lines",
+    )
     add("--json", action="store_true", help="print one [key, value] on each line")
     add(
         "--output",

@@ -12,7 +12,12 @@ from typing import Any
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.functions import load_function
-from map_reduce.cli.output import deliver_items, deliver_results, prepare_output
+from map_reduce.cli.output import (
+    check_bad_records_file,
+    deliver_items,
+    deliver_results,
+    prepare_output,
+)
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
@@ -45,6 +50,7 @@ def release_job(options: argparse.Namespace) -> int:
 def fetch_results(options: argparse.Namespace) -> int:
     """Wait for a job, then print or save its results."""
     prepare_output(options.output, options.format, options.top, options.by)
+    check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
     output_flags = {"as_json": options.json, "top": options.top}
     with _open_results(options.address, options.certs_folder, options.job) as job:
@@ -57,6 +63,8 @@ def fetch_results(options: argparse.Namespace) -> int:
                 f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "
                 "whose items have no keys. Fetch it without --by"
             )
+        if options.bad_records is not None:
+            job.save_bad_records(options.bad_records)
     return 0
 
 

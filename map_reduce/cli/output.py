@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import sys
 import warnings
@@ -55,6 +56,17 @@ def prepare_output(
         open_destination(folder).check()
     elif by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
+
+
+def check_bad_records_file(path: str | None) -> None:
+    """Raise OutputError before the job begins, if its bad records could not be saved there."""
+    if path is None:
+        return
+    existing = path if os.path.exists(path) else os.path.dirname(path) or "."
+    if os.path.isdir(path) or not os.access(existing, os.W_OK):
+        raise OutputError(
+            f"--bad-records: {path} cannot be written; name a file in a folder that exists"
+        )
 
 
 def deliver_results(

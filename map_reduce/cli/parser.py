@@ -173,7 +173,7 @@ def _add_run(commands: Any) -> None:
     add(
         "--on-bad-record",
         default="fail",
-        metavar="fail|skip:N|skip:P%",
+        metavar="fail|skip|skip:N|skip:P%",
         help="how many bad records can be left out (default: none)",
     )
     add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")

@@ -9,6 +9,7 @@ from typing import Any
 from map_reduce.cli.exit_status import EXIT_FAILED
 from map_reduce.cli.functions import load_functions
 from map_reduce.cli.output import (
+    check_bad_records_file,
     deliver_results,
     plain_warnings,
     prepare_output,
@@ -32,6 +33,12 @@ def run_job(options: argparse.Namespace) -> int:
             )
         options.address = options.on
     cache = _cache_from_flags(options)
+    if options.bad_records is not None and options.on_bad_record == "fail":
+        raise ConfigError(
+            "--bad-records saves the records that are left out, so allow some: add "
+            "--on-bad-record skip, or a limit such as skip:1%"
+        )
+    check_bad_records_file(options.bad_records)
     if options.mapper or options.combiner or options.reducer:
         if cache is not None:
             raise ConfigError(
@@ -92,6 +99,8 @@ def run_job(options: argparse.Namespace) -> int:
             if job_options.on_bad_record == "fail":
                 write_next_steps(job, flags, sys.stderr)
             return EXIT_FAILED
+        if options.bad_records is not None:
+            job.save_bad_records(options.bad_records)
         if options.profile:
             print(job.explain(), file=sys.stderr)
     return 0

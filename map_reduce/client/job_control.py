@@ -7,6 +7,7 @@ It follows the job, and decides when the job is released. It leaves the job's st
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -36,10 +37,13 @@ if TYPE_CHECKING:
     from map_reduce.client.history import logs, records, replay
     from map_reduce.client.history.logs import LogLine
     from map_reduce.client.history.records import Skipped
+    from map_reduce.client.results import bad_records as left_out
+    from map_reduce.client.results.bad_records import BadRecords
 else:  # a small job that succeeds needs none of these
     explain = LazyModule("map_reduce.client.explain")
     interrupts = LazyModule("map_reduce.client.interrupts")
     notebook = LazyModule("map_reduce.client.notebook")
+    left_out = LazyModule("map_reduce.client.results.bad_records")
     logs = LazyModule("map_reduce.client.history.logs")
     records = LazyModule("map_reduce.client.history.records")
     replay = LazyModule("map_reduce.client.history.replay")
@@ -97,6 +101,7 @@ class JobControl(StoredInput):
         self._job = job
         self._wait_lock = threading.Lock()  # a second result() waits for the first
         self._results: Any = None  # set by the subclass when it has fetched them
+        self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
         self._has_shown_report = False
         self._has_warned = False
 
@@ -157,7 +162,7 @@ class JobControl(StoredInput):
         """The first 100 records and keys that were left out, as ``on_bad_record`` allows.
 
         While the job runs, these are the ones of finished tasks. :attr:`skipped_total` has the
-        total number. Raises as :attr:`state`.
+        total number, and :meth:`bad_records` all of them. Raises as :attr:`state`.
         """
         skipped = self._monitor.status(tally=True).tally.skipped
         return [records.Skipped(bad.where, bad.record, bad.error) for bad in skipped]
@@ -167,6 +172,41 @@ class JobControl(StoredInput):
         """The number of records and keys that were left out. Raises as :attr:`state`."""
         tally = self._monitor.status(tally=True).tally
         return tally.records_skipped + tally.keys_skipped
+
+    def bad_records(self, timeout_s: float | None = None) -> BadRecords:
+        """Wait for the end, and return all records and keys that were left out, with their errors.
+
+        Each is a :class:`SkippedRecord`. They come stage by stage: records in the order of the
+        input, then keys. They stay available after the results were fetched or saved, and can be
+        the input of a job or pipeline.
+
+        Raises:
+            JobError: the job was released with :meth:`release` before they were fetched.
+            MapReduceError: others, as :meth:`result` does.
+        """
+        with self._waiting(timeout_s) as start_s:
+            if isinstance(self._bad_records, MapReduceError) and self._monitor.is_released:
+                raise self._bad_records
+            if not isinstance(self._bad_records, left_out.BadRecords):
+                tally = self._await_success(start_s, timeout_s).tally
+                if tally.records_skipped or tally.keys_skipped:
+                    self._check_not_released()
+                self._bad_records = left_out.BadRecords(self._access, tally)
+            return self._bad_records
+
+    def save_bad_records(self, path: str | os.PathLike[str], timeout_s: float | None = None) -> int:
+        """Write :meth:`bad_records` to a file of JSON Lines, and return their number.
+
+        Each line is an object with the fields of a :class:`SkippedRecord`. A value that JSON cannot
+        express is written as its ``repr``. An existing file is replaced.
+
+        Raises:
+            OutputError: the file cannot be written.
+            MapReduceError: others, as :meth:`bad_records` does.
+        """
+        bad_records = self.bad_records(timeout_s)
+        bad_records.save(path)
+        return len(bad_records)
 
     @property
     def report(self) -> JobReport:
@@ -305,8 +345,20 @@ class JobControl(StoredInput):
         """Return the first results, as the rows of a notebook's table."""
         return self._reader.preview(status)
 
+    def _keep_bad_records(self) -> None:
+        """Fetch the bad records of a job that has succeeded, before they are deleted with it."""
+        if self._bad_records is not None or self._monitor.is_released:
+            return
+        status = self._monitor.status(tally=True)
+        if status.failure is None and (status.tally.records_skipped or status.tally.keys_skipped):
+            try:
+                self._bad_records = left_out.BadRecords(self._access, status.tally)
+            except MapReduceError as error:  # it must not cost the results; bad_records raises it
+                self._bad_records = error
+
     def _finish(self) -> None:
         """Release the job, and show its report once: where the progress bar was, or in the log."""
+        self._keep_bad_records()
         self.release()
         if self._has_shown_report:
             return

@@ -62,6 +62,7 @@ from map_reduce.messages import (
     Split,
     Stage,
     StagePlan,
+    StoredStage,
     SubmitJob,
     TaskRules,
     get_split_block,
@@ -93,6 +94,8 @@ NONCE_BYTES = 16
 SUBMISSIONS_MAX = 5
 """How often a job is submitted, each time with other members of its record."""
 
+PutBlock = Callable[[bytes], BlockRef]
+
 
 class SubmittedJob(NamedTuple):
     """A submitted job, and the node that has taken it, if any; that node is asked first."""
@@ -106,12 +109,13 @@ class PipelineStages(NamedTuple):
 
     Attributes:
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
-            and a function that stores a block of the job's input.
+            a function that stores a block of the job's input, and one for a block that stays after
+            the job's end.
     """
 
     stages: tuple[Stage, ...]
     numbered: bool
-    plan_cache: Callable[[SplitInput, str, Callable[[bytes], BlockRef]], CachePlan] | None = None
+    plan_cache: Callable[[SplitInput, str, PutBlock, PutBlock], CachePlan] | None = None
 
 
 def submit(
@@ -160,7 +164,8 @@ def submit(
             plan = StagePlan(stages.stages, split_input.ends, slots)
             cache = None
             if stages.plan_cache is not None:
-                cache = stages.plan_cache(split_input, submission.job_id, submission.put_input)
+                puts = submission.put_input, submission.put_dataset_block
+                cache = stages.plan_cache(split_input, submission.job_id, *puts)
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
@@ -360,9 +365,16 @@ class _Submission:
         def copy(block: BlockRef) -> BlockRef:
             return self.put_input(self._access.blocks.get(block))
 
+        def copy_bad_records(stored: StoredStage) -> StoredStage:
+            data = map(self._access.blocks.get, stored.tally.bad_blocks)
+            blocks = tuple(map(self.put_dataset_block, data))
+            tally = msgspec.structs.replace(stored.tally, bad_blocks=blocks)
+            return msgspec.structs.replace(stored, tally=tally)
+
         stages = (
             msgspec.structs.replace(
                 stage,
+                stored=None if stage.stored is None else copy_bad_records(stage.stored),
                 blocks=tuple(map(copy, stage.blocks)),
                 sample=None if stage.sample is None else copy(stage.sample),
             )

@@ -23,7 +23,7 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import msgspec
@@ -39,7 +39,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput, LocalSource
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
 from map_reduce.workers.interface import Assignment, OutputData
@@ -70,12 +70,14 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
 
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of an attempt, and what it has printed. ``result`` is the output of a reduce task
-    if it is too large for the outcome. ``site``: where it ran."""
+    if it is too large for the outcome. ``site``: where it ran. ``bad_records``: the file with
+    those that it has left out."""
 
     outcome: Outcome
     lines: tuple[WrittenLine, ...]
     result: bytes | None
     site: str = ""
+    bad_records: bytes = b""
 
 
 class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
@@ -112,6 +114,7 @@ class AttemptHost:
             CancelledError: the attempt was stopped.
         """
         lines: list[WrittenLine] = []
+        files: dict[str, Path] = {}
         order = hosted.order
         with self._register(hosted) as (workers, future):
             workers.pool.submit(
@@ -120,6 +123,7 @@ class AttemptHost:
                     local,
                     ended=lambda outcome, produced: future.set_result((outcome, produced)),
                     wrote=lines.extend,
+                    made_entry=partial(_keep_bad_records, files),
                 )
             )
             try:
@@ -127,14 +131,11 @@ class AttemptHost:
             except BaseException:  # stopped, here or by the engine
                 workers.pool.stop(*msgspec.structs.astuple(order.attempt))
                 raise
-            output = b"" if produced is None else produced
-            if isinstance(output, Path):
-                output = output.read_bytes()
-                Path(str(produced)).unlink()
+            output, bad_records = _take(produced), _take(files.get(BAD_RECORDS_FILE))
         if isinstance(outcome, MapOutput) and outcome.kept is None:
-            return HostedOutcome(outcome, tuple(lines), None, site()), output
+            return HostedOutcome(outcome, tuple(lines), None, site(), bad_records), output
         result = None if produced is None else output
-        return HostedOutcome(outcome, tuple(lines), result, site()), b""
+        return HostedOutcome(outcome, tuple(lines), result, site(), bad_records), b""
 
     def stop(self, attempt: AttemptId) -> None:
         """End an attempt if it runs here."""
@@ -200,6 +201,22 @@ class AttemptHost:
             workers.close()
         self._workers.clear()
         self._changed.notify_all()
+
+
+def _keep_bad_records(files: dict[str, Path], name: str, path: Path) -> None:
+    if name == BAD_RECORDS_FILE:
+        files[name] = path
+    else:
+        path.unlink()
+
+
+def _take(data: OutputData) -> bytes:
+    """Return the bytes of an output, and delete its file."""
+    if not isinstance(data, Path):
+        return data or b""
+    content = data.read_bytes()
+    data.unlink()
+    return content
 
 
 HOST = AttemptHost()

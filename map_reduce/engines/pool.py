@@ -45,7 +45,8 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.workers.interface import Assignment, matches
+from map_reduce.messages.local_files import BAD_RECORDS_FILE
+from map_reduce.workers.interface import Assignment, entry_path, matches
 
 BATCH_PAUSE_S = 0.003
 
@@ -338,6 +339,10 @@ class EnginePool:
         elif hosted.result is not None:
             output = task.delivery(self._scratch)
             output.write_bytes(hosted.result)
+        if hosted.bad_records:
+            path = entry_path(self._scratch, task.number, BAD_RECORDS_FILE)
+            path.write_bytes(hosted.bad_records)
+            task.made_entry(BAD_RECORDS_FILE, path)
         if hosted.lines:
             task.wrote(hosted.lines)
         self._report(task, outcome, output)

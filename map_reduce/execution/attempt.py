@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from map_reduce.counters import counting, providing_origins
 from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
+from map_reduce.execution.bad_record_file import BadRecordFile
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.batches import Batch, read_batches, record_origin
 from map_reduce.execution.doubts import DoubtfulRecords, UnconfirmedRecords
@@ -199,6 +200,7 @@ class _Attempt:
         self._skipping = order.skipping
         self._traces_records = order.careful
         self._bad_records: BadRecordFilter | None = None
+        self._bad_file = BadRecordFile(output)
         self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
         self._reader: cached_reader.ResumingReader | None = None  # if it maps piece by piece
         self._work = order.work
@@ -212,9 +214,11 @@ class _Attempt:
     def run(self) -> tuple[Outcome, Path | None]:
         work = self._work
         is_cached = isinstance(work, MapWork) and work.cache is not None
-        result = self._run_cached() if is_cached else self._run_at_once()
-        if self._doubts is not None:
-            self._doubts.check()
+        with closing(self._bad_file):
+            result = self._run_cached() if is_cached else self._run_at_once()
+            if self._doubts is not None:
+                self._doubts.check()
+            self._bad_file.hand_over(self._tracker.on_entry)
         return result
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
@@ -223,7 +227,7 @@ class _Attempt:
         small, self._buffer = self._buffer, None
         files = self._local, self._output, small
         output, path = cached_attempt.CachedAttempt(
-            self._work, *files, self._tracker, self._functions, self._map_piece
+            self._work, *files, self._tracker, self._functions, self._map_piece, self._bad_file
         ).run()
         counts = replace(output.counts, memory_bytes_max=self._gauge.bound_bytes)
         return replace(output, counts=counts), path
@@ -284,9 +288,11 @@ class _Attempt:
         """Start over, and leave out what cannot be processed."""
         self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
+        self._bad_file.restart_piece()
         self._bad_records = BadRecordFilter(
             skipping,
             self._counters,
+            self._bad_file,
             pickling=pickling,
             doubts=self._doubts,
             on_unsettled=return_none if self._reader is None else self._tracker.window.end_piece,

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError
+from map_reduce.execution.bad_record_file import BadRecordFile, SkipReason, TaskInput
 from map_reduce.execution.doubts import DoubtfulRecords
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.faults import Fault
@@ -33,6 +34,7 @@ class BadRecordFilter:
     Args:
         skipping: the rules in the attempt's order.
         counters: the counters of user code.
+        file: gets all that is left out.
         pickling: whether to check that all results of user code pickle.
         doubts: those of the attempt, which can have several filters, one after another.
         on_unsettled: called for a record that has failed for a reason that can pass.
@@ -45,6 +47,7 @@ class BadRecordFilter:
         self,
         skipping: Skipping,
         counters: dict[str, int],
+        file: BadRecordFile,
         *,
         pickling: bool,
         doubts: DoubtfulRecords | None = None,
@@ -57,6 +60,7 @@ class BadRecordFilter:
         self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
         self._counters = counters
+        self._file = file
         self._skipped = {"map": 0, "reduce": 0}
         self._reported: list[BadRecord] = []
 
@@ -71,13 +75,14 @@ class BadRecordFilter:
         self.settled = self.tally(())
         self._on_unsettled()
 
-    def skip(self, phase: str, bad: BadRecord) -> None:
+    def skip(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> None:
         """Note that a record ("map") or key ("reduce") is not in the result.
 
         Raises:
             UserCodeFailure: the job does not allow this many.
         """
         self._skipped[phase] += 1
+        self._file.add(phase, bad, given, reason)
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
             self._reported.append(bad)
         if 0 <= self._skips_left < sum(self._skipped.values()):
@@ -92,14 +97,16 @@ class BadRecordFilter:
                 f"Those of this task:{listing}",
             )
 
-    def failed(self, phase: str, record: int | str, failure: UserCodeFailure) -> None:
+    def failed(
+        self, phase: str, record: int | str, failure: UserCodeFailure, given: TaskInput
+    ) -> None:
         """Leave out a record or key that has failed, or raise the error if that would not help."""
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
         if failure.fault is not Fault.RECORD:
             self._note_unsettled()
         if self.doubts.is_bad((phase, record), failure.fault, failure):
-            self.skip(phase, failure.bad_record())
+            self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError) -> bool:
         """Whether a file that cannot be read here counts as a bad record."""

@@ -105,6 +105,7 @@ class UserCodeFailure(Exception):
         self.location = location
         self.unpicklable = unpicklable
         self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
+        self.items: tuple[Any, ...] = ()  # the item that this step got, if that is known
 
     def name_step(self, step: StepLabel | None) -> None:
         """Say in which step of a pipeline this has happened, unless that is known already."""

@@ -35,3 +35,8 @@ class LocalInput(NamedTuple):
     entries: tuple[Path | None, ...] = ()
     journals: tuple[Path, ...] = ()
     cached_calls: Path | None = None
+
+
+BAD_RECORDS_FILE = "bad-records"
+"""The name under which an attempt hands its node the records that it has left out. It does so as
+with an entry for the cache."""

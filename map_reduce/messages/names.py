@@ -125,6 +125,16 @@ def sample(attempt: AttemptId) -> str:
     return f"{result(attempt)}.sample"
 
 
+def bad_records(attempt: AttemptId) -> str:
+    """What an attempt has left out. Unlike the output of its stage, it lasts as long as the job."""
+    return f"{attempt.job_id}/result/bad.{attempt.phase}.{attempt_suffix(attempt)}"
+
+
+def bad_record_list(job_id: str, epoch: int) -> str:
+    """The list of a job's blocks with bad records, made by the master of an epoch."""
+    return f"{job_id}/parts/{epoch}.bad"
+
+
 def stage_end(job_id: str, epoch: int, stage: int) -> str:
     """The end of a stage, as the master of an epoch has decided it."""
     return f"{job_id}/parts/{epoch}.{stage}"

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from map_reduce.messages.splits import BlockRef
+
 COUNTERS_MAX = 100
 """Most counters of a job."""
 
@@ -76,6 +78,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     left out. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
     functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have left
     out something that might not fail another time, such as after a lost connection.
+    ``bad_blocks`` have all that was left out, in order (``pickling/skipped_records.py``). If a job
+    ends with many of these, ``bad_list`` is a block with their list instead.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -84,3 +88,5 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     skipped: tuple[BadRecord, ...] = ()
     stacks: tuple[tuple[str, float], ...] = ()
     uncertain: int = 0
+    bad_blocks: tuple[BlockRef, ...] = ()
+    bad_list: BlockRef | None = None

@@ -239,3 +239,10 @@ def test_random_pipelines(engine):
         case = draw_case(engine, seed)
         handle = case.pipeline.start()
         assert case.wrong(handle.result(WAIT_S), handle.counters) is None, seed
+
+
+def test_all_bad_records_come_back(engine):
+    options = Options(on_bad_record="skip")
+    job = engine.startup(range(600), lambda _, n: [(n % 2, 1 // (n % 3))], add, options=options)
+    job.result(WAIT_S)
+    assert [bad.record for bad in job.bad_records()] == [*range(0, 600, 3)]

@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from map_reduce.execution.bad_record_file import BadRecordFile
 from map_reduce.execution.cache.entry_file import OutputSummary, append_summary, read_summary
 from map_reduce.execution.cache.outputs import (
     OutputJoiner,
@@ -78,6 +79,7 @@ class CachedAttempt:
         tracker: ProgressTracker,
         functions: LoadedFunctions,
         map_piece: PieceMapper,
+        bad_file: BadRecordFile,
     ) -> None:
         assert work.cache is not None
         self._work, self._cache = work, work.cache
@@ -86,6 +88,7 @@ class CachedAttempt:
         self._tracker = tracker
         self._functions = functions
         self._map_piece = map_piece
+        self._bad_file = bad_file
         self._last = work.last  # moves forward if records are given back
         self._counts = Counts()
         self._tallies: list[Tally] = []
@@ -135,6 +138,8 @@ class CachedAttempt:
         adopt_tokens(summary.tokens, tokens)
         is_current = summary.partitions == self._work.partitions and summary.tokens == tokens
         as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
+        bad = summary.size_bytes, summary.tally.records_skipped
+        self._bad_file.restore(path, *bad, has_other_tokens=summary.tokens != tokens)
         self._joiner.add(PieceOutput(path, summary.size_bytes, is_current, as_ones))
         self._tallies.append(summary.tally)
         records = summary.records
@@ -155,6 +160,7 @@ class CachedAttempt:
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
         window.make_piece(PIECE_S, tracker.window.rest, self._counts.bytes_in)
         tracker.window = window
+        self._bad_file.begin_piece()
         piece = self._map_piece(replace(self._work, first=first, last=last), self._functions, path)
         tracker.on_restart = return_none  # it would hide the lines that later pieces print
         if window.rest is not None:
@@ -195,7 +201,8 @@ class CachedAttempt:
         partitions = self._work.partitions
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         sizes = counts.bytes_out, partitions, records, counts.bytes_in
-        append_summary(path, OutputSummary(*sizes, tally, self._cache.tokens))
+        bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
+        append_summary(path, OutputSummary(*sizes, tally, self._cache.tokens, bad_bytes))
         self._tracker.on_entry(str(name), path)
 
     def _count(self, **more: int) -> None:

@@ -4,6 +4,7 @@
     │ segments, or pickled ([keys], [values]) ││ msgpack ││ length of the summary │
     └───────────────────────────────────────┘└─────────┘└───────────────────────┘
 
+If records were left out, they follow the output (``pickling/skipped_records.py``).
 The summary comes last, so a finished output becomes an entry without being copied. The cache's
 store checks the file's bytes.
 """
@@ -31,6 +32,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         tokens: those by which the output's pickles refer to the script's classes and markers.
+        bad_bytes: the size of the records that were left out.
     """
 
     size_bytes: int
@@ -39,6 +41,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     bytes_in: int
     tally: Tally
     tokens: ObjectTokens
+    bad_bytes: int = 0
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:
@@ -58,7 +61,9 @@ def read_summary(path: Path) -> OutputSummary | None:
             summary = msgpack_decoder(OutputSummary).decode(file.read(length))
     except (OSError, *NOT_DECODABLE):
         return None
-    return summary if summary.size_bytes == start else None
+    lacks_bad_records = summary.tally.records_skipped and not summary.bad_bytes
+    is_whole = summary.size_bytes + summary.bad_bytes == start and not lacks_bad_records
+    return summary if is_whole else None
 
 
 def read_segments(path: Path, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:

@@ -15,6 +15,7 @@ from typing import Any
 
 from map_reduce.counters import Origin
 from map_reduce.errors import MapError, MapReduceError
+from map_reduce.execution.bad_record_file import TaskInput
 from map_reduce.execution.batches import (
     Batch,
     describe_record,
@@ -129,6 +130,11 @@ class SplitCursor:
         """Return the origin of the current record, or None if there is none."""
         return record_origin(self._split, self.batch, self._index()) if self.batch.values else None
 
+    def task_input(self) -> TaskInput:
+        """Return the current record, with its true key."""
+        batch, index = self.batch, self._index()
+        return TaskInput(record_key(self._split, batch, index), batch.values[index], self.origin())
+
     def locate(self) -> RecordPlace:
         """Return the place of the current record."""
         batch = self.batch
@@ -151,6 +157,7 @@ class SplitCursor:
         is_record = bool(batch.values) and format_value(batch.values[self._index()]) == item
         detail = "" if is_record else f"; the step got {item}"
         failure = UserCodeFailure(MapError, detail + failed.hint, original=failed.error)
+        failure.items = (failed.item,)
         return self._failure(failure, failed.label, (failed.label.number, (failed.item,)))
 
     def _failure(

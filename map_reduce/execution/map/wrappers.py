@@ -69,8 +69,9 @@ class SkippingMap:
 
     def __call__(self, key: Any, record: Any) -> list[tuple[Any, Any]]:
         cursor, bad_records = self._cursor, self._bad_records
-        if (bad := self._known_as_bad(record)) is not None:
-            bad_records.skip("map", bad)
+        known = bad_records.known("map", cursor.position)
+        if (bad := self._unreadable(record) if known is None else known.bad) is not None:
+            bad_records.skip("map", bad, cursor.task_input(), known)
             return []
         counters, pair = bad_records.snapshot_counters(), NO_PAIR
         try:
@@ -86,19 +87,16 @@ class SkippingMap:
             )
             bad_records.restore_counters(counters)
             # Positions shift on a node that cannot read an earlier file of the split.
-            bad_records.failed(
-                "map", cursor.name() if cursor.batch.path else cursor.position, failure
-            )
+            identifier = cursor.name() if cursor.batch.path else cursor.position
+            bad_records.failed("map", identifier, failure, cursor.task_input())
             return []
         finally:
             if self._note is not None:
                 self._note("", -1, "", "")
         return pairs
 
-    def _known_as_bad(self, record: Any) -> BadRecord | None:
-        """Describe a record that has crashed earlier attempts, or could not be read."""
-        if (known := self._bad_records.known("map", self._cursor.position)) is not None:
-            return known.bad
+    def _unreadable(self, record: Any) -> BadRecord | None:
+        """Describe a record that could not be read."""
         if type(record) is Undecodable:
             return BadRecord(self._cursor.name(), format_value(record.data), record.reason)
         if type(record) is UnreadableInput:

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any
 
 from map_reduce.errors import ReduceError
+from map_reduce.execution.bad_record_file import TaskInput
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.error_text import format_value, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
@@ -93,7 +94,7 @@ class SkippingReduce:
         bad_records = self._bad_records
         known = bad_records.known("reduce", key_position(key))
         if known is not None and _is_same_key(known, key):
-            bad_records.skip("reduce", known.bad)
+            bad_records.skip("reduce", known.bad, _task_input(key, values), known)
             return SKIPPED
         counters = bad_records.snapshot_counters()
         try:
@@ -112,12 +113,17 @@ class SkippingReduce:
                 if isinstance(error, UserCodeFailure)
                 else reduce_failure(key, values, "", error, self._step)
             )
-            bad_records.failed("reduce", key_position(key), failure)
+            bad_records.failed("reduce", key_position(key), failure, _task_input(key, values))
             return SKIPPED
         finally:
             if self._note is not None:
                 self._note("", -1, "", "")
         return result
+
+
+def _task_input(key: Any, values: list[Any]) -> TaskInput:
+    """Return the arguments of reduce, without values that are read from a disk as they are used."""
+    return TaskInput(key, values if isinstance(values, list) else None)
 
 
 def reduce_failure(
@@ -131,8 +137,9 @@ def reduce_failure(
     where = f"key {format_value(key)}"
     call: tuple[Any, Any] | None = None if values is None else (key, values)
     hint = ""
+    items: tuple[Any, ...] = ()
     if isinstance(original, StepFailure):
-        hint = original.hint
+        hint, items = original.hint, (original.item,)
         step, call, original = (
             original.label,
             (original.label.number, (original.item,)),
@@ -146,6 +153,7 @@ def reduce_failure(
         ReduceError, f"in reduce, at {where}{hint}", headline, original, location=location
     )
     failure.name_step(step)
+    failure.items = items
     return failure
 
 

@@ -61,7 +61,7 @@ from map_reduce.messages import (
     get_split_block,
     names,
 )
-from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
 from map_reduce.util.lazy import LazyLogger, LazyModule
@@ -294,9 +294,21 @@ class Executor:
             self._fetcher.forget(order.attempt)
 
     def _submit(self, order: StartAttempt, local: LocalInput) -> None:
+        bad_records: Path | None = None
+
+        def take_file(take_other: Callable[[str, Path], None], name: str, path: Path) -> None:
+            nonlocal bad_records
+            if name == BAD_RECORDS_FILE:
+                bad_records = path
+            else:
+                take_other(name, path)
+
         def ended(outcome: Outcome, output: OutputData) -> None:
             is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
-            if isinstance(output, bytes) or (output is None and (is_small or self._alone)):
+            if bad_records is not None:
+                steps = self._finish(order, outcome, output, bad_records)
+                self._driver.start(ThreadGroup.STORERS, steps)
+            elif isinstance(output, bytes) or (output is None and (is_small or self._alone)):
                 # No file and no other node is involved, so a thread would cost more than the work.
                 self._driver.finish(self._finish(order, outcome, output))
             else:
@@ -312,26 +324,37 @@ class Executor:
                 uploads = entry_uploads.EntryUploads(self._cache, self._driver, job_id, cache)
                 assignment.made_entry = uploads.add
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
+            assignment.made_entry = partial(take_file, assignment.made_entry)
             self._pool.submit(assignment)
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
-    def _finish(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[None]:
+    def _finish(
+        self,
+        order: StartAttempt,
+        outcome: Outcome,
+        output: OutputData,
+        bad_records: Path | None = None,
+    ) -> Steps[None]:
         """Store the output of an ended attempt, and report its end."""
         self._fetcher.forget(order.attempt)
         if not self._is_wanted(order):
-            if isinstance(output, Path):
-                output.unlink(missing_ok=True)
+            _delete_files(output, bad_records)
             return
         try:
             outcome = yield from self._outputs.put(order, outcome, output)
+            if bad_records is not None:
+                outcome = yield from self._outputs.put_bad_records(
+                    order.attempt, outcome, bad_records
+                )
         except Exception as error:  # a full disk or a defect: the master must learn of it
             if not isinstance(error, MapReduceError | OSError):
                 log.exception("the output of %s could not be kept", order.attempt)
             message = f"node {self._me.member.address} could not store a result: {error}"
             failure = Failure("ClusterError", message)
             outcome = Failed(failure, retry=True, is_local=isinstance(error, OSError))
+        _delete_files(bad_records)
         with self._lock:
             self._state.ended(order, outcome)
         self._totals.attempt_ended(order.attempt.phase, outcome)
@@ -343,6 +366,12 @@ class Executor:
         self._fetcher.close()
         self._driver.close()
         self._reporter.close()
+
+
+def _delete_files(*outputs: OutputData) -> None:
+    for output in outputs:
+        if isinstance(output, Path):
+            output.unlink(missing_ok=True)
 
 
 def _cache_work(order: StartAttempt) -> CacheWork | None:

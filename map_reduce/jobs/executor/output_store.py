@@ -26,6 +26,7 @@ from map_reduce.messages import (
     StartAttempt,
     names,
 )
+from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, new_digest
 from map_reduce.ring.placement import CHOICES
 from map_reduce.workers.interface import OutputData
 
@@ -95,6 +96,16 @@ class OutputStore:
             output.unlink(missing_ok=True)
         return outcome
 
+    def put_bad_records(self, attempt: AttemptId, outcome: Outcome, path: Path) -> Steps[Outcome]:
+        """Store the file with what an attempt has left out, and name it in the outcome's tally."""
+        if not isinstance(outcome, MapOutput | ReduceOutput):
+            return outcome
+        digest = _digest_file(path) if self.digests else UNCHECKED
+        ref = BlockRef(names.bad_records(attempt), path.stat().st_size, digest)
+        yield PutFile(ref, str(path))
+        tally = msgspec.structs.replace(outcome.tally, bad_blocks=(ref,))
+        return msgspec.structs.replace(outcome, tally=tally)
+
     def _put_kept(
         self, attempt: AttemptId, kept: KeptOutput, output: OutputData
     ) -> Steps[KeptOutput]:
@@ -122,6 +133,14 @@ class OutputStore:
         """Delete the blocks whose names begin like this."""
         for prefix in prefixes:
             self._store.delete_prefix(prefix)
+
+
+def _digest_file(path: Path) -> bytes:
+    digest = new_digest()
+    with open(path, "rb") as file:
+        while piece := file.read(PIECE_BYTES):
+            digest.update(piece)
+    return digest.digest()
 
 
 def _put_inline(name: str, part: OutputPart, inline_bytes_max: int) -> Steps[OutputPart]:

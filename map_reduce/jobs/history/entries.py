@@ -72,7 +72,7 @@ def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
         progress=ending.progress,
         skipped=tally.records_skipped + tally.keys_skipped,
         failure=ending.failure,
-        tally=tally,
+        tally=msgspec.structs.replace(tally, bad_blocks=(), bad_list=None),
         figures=ending.figures,
         timeline=ending.timeline,
     )

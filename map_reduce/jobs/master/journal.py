@@ -75,6 +75,9 @@ CREATE_SHARDS_RETRY_S = 5.0
 SHARDS_CREATED_AT_ONCE_MAX = 16
 """Shards written at a time: those of a job of 100,000 tasks take 15 s at two renewals a second."""
 
+BAD_BLOCKS_MAX = 64
+"""If a job ends with more blocks of bad records, their list is stored in a block."""
+
 
 class Fenced(ClusterError):
     """Another master has taken over, as ``lease`` shows."""
@@ -261,7 +264,13 @@ class Journal:
         self.state = JobState.decode(lease.payload)
 
     def _store_parts(self, ending: JobEnd) -> Steps[JobEnd]:
-        """Return the ending, with its parts moved to a block if there are many."""
+        """Return the ending, with its parts moved to a block if there are many, and likewise
+        the list of its blocks with bad records."""
+        if len(blocks := ending.tally.bad_blocks) > BAD_BLOCKS_MAX:
+            name = names.bad_record_list(self.job_id, self.epoch)
+            listed: BlockRef = yield StoreBlock(name, msgspec.msgpack.encode(blocks))
+            tally = msgspec.structs.replace(ending.tally, bad_blocks=(), bad_list=listed)
+            ending = msgspec.structs.replace(ending, tally=tally)
         if sum(map(part_bytes, ending.parts)) <= PARTS_BYTES_MAX:
             return ending
         name = names.result_parts(self.job_id, self.epoch)

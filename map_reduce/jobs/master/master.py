@@ -289,7 +289,8 @@ class JobMaster:
 
     def _tally(self) -> Tally:
         if self._ending is not None:
-            return self._ending.tally
+            written = None if self._journal is None else self._journal.state.ending
+            return (written or self._ending).tally  # a long list of blocks is stored apart there
         return Tally() if self._scheduler is None else self._scheduler.ledger.tally.shown()
 
     def _figures(self) -> Figures:

@@ -50,6 +50,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         total.keys_skipped - earlier.keys_skipped,
         total.skipped[len(earlier.skipped) :],
         uncertain=total.uncertain - earlier.uncertain,
+        bad_blocks=total.bad_blocks[len(earlier.bad_blocks) :],
     )
 
 
@@ -57,7 +58,7 @@ def add_tally(earlier: Tally, own: Tally) -> Tally:
     """Return the tally of the earlier stages and a reused one."""
     total = JobTally(earlier)
     total.add("map", (0, 0), own)
-    return total.shown()
+    return total.final()
 
 
 def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[OutputParts, OutputParts]:

@@ -376,7 +376,7 @@ class JobScheduler:
             self._progress.show(phase, self.ledger, self._real_s),
             parts,
             failure,
-            tally=self.ledger.tally.shown(),
+            tally=self.ledger.tally.final(),
             figures=self.figures(),
             name=self.spec.name,
             submitted_at_s=self.spec.submitted_at_s,

@@ -181,7 +181,8 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     def has_results_inline(self) -> bool:
         """Whether the job has succeeded, and all its results are in here."""
         in_blocks = self.parts_ref is not None or any(part.ref for part in self.parts)
-        return self.failure is None and not in_blocks
+        has_skipped = self.tally.records_skipped or self.tally.keys_skipped
+        return self.failure is None and not (in_blocks or has_skipped)
 
 
 class StageEnd(msgspec.Struct, frozen=True, array_like=True):

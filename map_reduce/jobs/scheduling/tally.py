@@ -16,6 +16,7 @@ from map_reduce.messages import (
     COUNTERS_MAX,
     STACKS_MAX,
     BadRecord,
+    BlockRef,
     Tally,
 )
 
@@ -48,6 +49,7 @@ class JobTally:
         self._names: dict[str, str] = {}  # so that each name is in memory only once
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
+        self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
         self.add("", (0, 0), earlier)  # this phase comes before all others
 
@@ -72,6 +74,8 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self._uncertain += tally.uncertain
+        if tally.bad_blocks:
+            self._bad_blocks[phase, task] = tally.bad_blocks
         if kept := tally.skipped[: self._room]:
             self._kept[phase, task] = kept
             self._room -= len(kept)
@@ -91,6 +95,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self._uncertain -= tally.uncertain
+        self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 
     def counter_problem(self) -> str:
@@ -110,3 +115,8 @@ class JobTally:
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
         left_out = self.records_skipped, self.keys_skipped, tuple(kept)
         return Tally(counters, *left_out, tuple(stacks), self._uncertain)
+
+    def final(self) -> Tally:
+        """The sums with the blocks of all bad records, which can be too many for a message."""
+        blocks = chain.from_iterable(self._bad_blocks[task] for task in sorted(self._bad_blocks))
+        return replace(self.shown(), bad_blocks=tuple(blocks))

@@ -43,3 +43,25 @@ def restore_output(
         blocks.append(put(prefix + data))
     sample = blocks.pop() if stored.has_sample else None
     return replace(stage, blocks=tuple(blocks), sample=sample)
+
+
+def restore_bad_records(
+    stage: CachedStage, store: StageStore, tokens: ObjectTokens, put: Callable[[bytes], BlockRef]
+) -> CachedStage | None:
+    """Return a stored stage whose tally names blocks of this job. Raises ClusterError.
+
+    Returns None if some bad records are gone, or have objects of the script's classes as an earlier
+    run named them: the script reads them, and only workers can rename these.
+    """
+    stored = stage.stored
+    assert stored is not None
+    if (entries := store.find_bad_records(stored)) is None:
+        return None
+    earlier = [token.encode(errors="replace") for _, token in set(stored.tokens) - set(tokens)]
+    blocks = []
+    for entry in entries:
+        if (data := store.read(entry)) is None or any(token in data for token in earlier):
+            return None
+        blocks.append(put(data))
+    tally = replace(stored.tally, bad_blocks=tuple(blocks))
+    return replace(stage, stored=replace(stored, tally=tally))

@@ -28,7 +28,7 @@ from map_reduce.messages import (
 )
 from map_reduce.pipeline.caching.code import FeedCode, describe_stages, with_part
 from map_reduce.pipeline.caching.lineage import Lineage, SourceSplits
-from map_reduce.pipeline.caching.restoring import restore_output
+from map_reduce.pipeline.caching.restoring import restore_bad_records, restore_output
 from map_reduce.pipeline.plan import PipelinePlan
 from map_reduce.session.cluster import Session
 
@@ -78,18 +78,28 @@ class PipelineCache:
         self._codes = describe_stages(pipeline, options.caching)
 
     def prepare(
-        self, split_input: SplitInput, job_id: str, put: Callable[[bytes], BlockRef]
+        self,
+        split_input: SplitInput,
+        job_id: str,
+        put: Callable[[bytes], BlockRef],
+        put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
         """Return the plan for a job, and store the blocks that it reuses. Raises ClusterError."""
         sources, tokens = _by_source(split_input), self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # by edition
+        with_output: set[str] = set()
 
-        def restore(stage: CachedStage) -> bool:
-            if stage.edition not in restored:
-                if (with_blocks := restore_output(stage, self._store, tokens, put)) is None:
-                    return False
-                restored[stage.edition] = with_blocks
-            return True
+        def restore(stage: CachedStage, is_needed: bool) -> bool:
+            edition = stage.edition
+            found = restored.get(edition) or restore_bad_records(
+                stage, self._store, tokens, put_lasting
+            )
+            if found is not None and is_needed and edition not in with_output:
+                found = restore_output(found, self._store, tokens, put)
+                with_output.add(edition)
+            if found is not None:
+                restored[edition] = found
+            return found is not None
 
         lineage = self._choose_stages(sources, restore)
         feeds = self._look_up(lineage, sources)
@@ -105,7 +115,7 @@ class PipelineCache:
     def forecast(self, slots: int) -> list[str]:
         """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
         sources = _by_source(split_without_storing(self._access, self._inputs, slots))
-        lineage = self._choose_stages(sources, lambda stage: True)
+        lineage = self._choose_stages(sources, lambda stage, is_needed: True)
         return _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
 
     def _tokens(self, split_input: SplitInput) -> ObjectTokens:
@@ -117,15 +127,19 @@ class PipelineCache:
         return tuple(sorted(tokens))
 
     def _choose_stages(
-        self, sources: Sequence[SourceSplits], restore: Callable[[CachedStage], bool]
+        self, sources: Sequence[SourceSplits], restore: Callable[[CachedStage, bool], bool]
     ) -> Lineage:
-        """Let stages run until all outputs that the running ones need are there."""
+        """Let stages run until all outputs that the running ones need are there, and all bad
+        records of the others."""
         lost: frozenset[int] = frozenset()
         while True:
             lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
             needed = lineage.list_needed()
             gone = {n for n, stored in needed.items() if self._store.find_output(stored) is None}
-            if not (gone := gone or {n for n in needed if not restore(lineage.stages[n])}):
+            gone = gone or {
+                n for n in lineage.reused if not restore(lineage.stages[n], n in needed)
+            }
+            if not gone:
                 return lineage
             lost |= gone
 

@@ -1,0 +1,138 @@
+"""Writes all records and keys that an attempt leaves out to a file.
+
+When the attempt has succeeded, its node stores the file as a block of the job, and names that in
+the attempt's tally. So the records count exactly if the attempt's output does.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+
+from map_reduce.counters import Origin
+from map_reduce.errors import InputEncodingError, InputUnreadableError
+from map_reduce.execution.batches import UnreadableInput
+from map_reduce.execution.error_text import format_error, sanitize_text
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.messages.local_files import BAD_RECORDS_FILE
+from map_reduce.messages.tally import BadRecord, Suspect
+from map_reduce.readers.lines import Undecodable
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.pickling import skipped_records
+else:  # only for attempts that leave something out
+    skipped_records = LazyModule("map_reduce.pickling.skipped_records")
+
+
+class TaskInput(NamedTuple):
+    """The arguments of a call of map or reduce, and for map their origin."""
+
+    key: Any
+    value: Any
+    origin: Origin | None = None
+
+
+SkipReason = UserCodeFailure | Suspect | None
+"""An error; what earlier attempts have shown; or None for a record that could not be read."""
+
+
+class BadRecordFile:
+    """The file of one attempt. It is created with its first record. Methods raise OSError.
+
+    An attempt with a cache has several pieces; any other is one piece.
+    """
+
+    def __init__(self, output: Path) -> None:
+        self._output = output
+        self._file: BinaryIO | None = None
+        self._piece_start = 0
+
+    @property
+    def _path(self) -> Path:
+        return self._output.with_name(f"{self._output.name}.{BAD_RECORDS_FILE}")
+
+    def _opened(self) -> BinaryIO:
+        if self._file is None:
+            self._file = open(self._path, "w+b")  # noqa: SIM115  closed by close()
+        return self._file
+
+    def add(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> None:
+        """Write a record ("map") or key ("reduce")."""
+        skipped_records.write_record(self._opened(), _describe(phase, bad, given, reason))
+
+    def begin_piece(self) -> None:
+        self._piece_start = 0 if self._file is None else self._file.tell()
+
+    def restart_piece(self) -> None:
+        """Forget the records of the current piece, which is mapped again."""
+        if self._file is not None:
+            self._file.truncate(self._file.seek(self._piece_start))
+
+    def append_piece_to(self, entry: Path, count: int) -> int:
+        """Append the first records of the current piece to a file. Returns their size."""
+        if not count:
+            return 0
+        file = self._opened()
+        end = file.tell()
+        file.seek(self._piece_start)
+        with open(entry, "ab") as target:
+            size_bytes = sum(target.write(skipped_records.read_frame(file)) for _ in range(count))
+        file.seek(end)
+        return size_bytes
+
+    def restore(self, entry: Path, start: int, count: int, *, has_other_tokens: bool) -> None:
+        """Add the records of an entry of the cache.
+
+        Args:
+            has_other_tokens: whether its pickles name the script's classes as an earlier run did.
+        """
+        if not count:
+            return
+        with open(entry, "rb") as source:
+            source.seek(start)
+            for _ in range(count):
+                frame = skipped_records.read_frame(source)
+                if has_other_tokens:
+                    skipped = skipped_records.decode_frame(frame, pickle.loads)
+                    skipped_records.write_record(self._opened(), skipped)
+                else:
+                    self._opened().write(frame)
+
+    def hand_over(self, take: Callable[[str, Path], None]) -> None:
+        """Give the file to the node, if it has records."""
+        if self._file is not None and self._file.tell():
+            self._file.close()
+            take(BAD_RECORDS_FILE, self._path)
+
+    def close(self) -> None:
+        """Delete the file, unless the node has taken it."""
+        if self._file is not None:
+            self._path.unlink(missing_ok=True)
+            self._file.close()
+
+
+def _describe(
+    phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason
+) -> skipped_records.SkippedRecord:
+    source, step, error = given.value, phase, bad.error
+    error_type = InputUnreadableError.__name__
+    if type(source) is Undecodable:
+        source, step = source.data, "read"
+        if isinstance(source, bytes):
+            error_type = InputEncodingError.__name__
+    elif type(source) is UnreadableInput:
+        source, step = None, "read"
+    record = source
+    if isinstance(reason, UserCodeFailure):
+        kind = reason.kind if reason.original is None else type(reason.original)
+        error_type, error = kind.__name__, reason.headline or format_error(reason.original)
+        step = step if reason.step is None else reason.step.text
+        record = reason.items[0] if reason.items else source
+    elif reason is not None:
+        error_type = (reason.cause or error.partition(":")[0]).rpartition(".")[2]
+    file, number = given.origin or ("", None)
+    texts = map(sanitize_text, (step, error_type, error))
+    return skipped_records.SkippedRecord(record, given.key, source, file, number, *texts)
