@@ -17,6 +17,7 @@ from typing import IO, Any
 
 import msgspec
 
+from map_reduce.messages.base import msgpack_decoder
 from map_reduce.pickling import PROTOCOL, pickler
 
 _LENGTH_BYTES = 8
@@ -101,7 +102,7 @@ def decode_frame(frame: bytes, loads: Callable[[bytes], Any]) -> SkippedRecord:
         except Exception:  # noqa: BLE001  a user's class can raise anything; None stands for it
             return None
 
-    stored = msgspec.msgpack.decode(frame[_LENGTH_BYTES:], type=StoredRecord)
+    stored = msgpack_decoder(StoredRecord).decode(frame[_LENGTH_BYTES:])
     record = load(stored.record)
     return SkippedRecord(
         record,

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import threading
-import time
+import fcntl
 
 import pytest
 
@@ -117,7 +117,7 @@ wrap, unwrap = (Row, lambda row: row.n) if sys.argv[1] == "rows" else (int, int)
 with ServerInterface(slots=2, quiet=True) as server:
     numbers = server.read(list(range(900)), options=Options(on_bad_record="skip", cache=True))
     pairs = numbers.map(wrap).map(lambda item: (2 // (unwrap(item) % 3), 1))
-    job = pairs.reduce_by_key(lambda a, b: a + b).sort().start()
+    job = pairs.reduce_by_key(lambda key, ones: sum(ones)).sort().start()
     assert job.result() == [(1, 300), (2, 300)]
     assert [bad.record for bad in job.bad_records()] == [*map(wrap, range(0, 900, 3))]
     print(job.progress.stages[0].is_reused, job._monitor.status().figures.records_reused)
@@ -148,18 +148,19 @@ def test_in_the_shell(tmp_path):
 
 @pytest.mark.slow
 def test_the_master_dies(tmp_path):
-    gate = tmp_path / "open"
+    gate = tmp_path / "gate"
 
     def parse_at_gate(number, text):
-        while number == 599 and not gate.exists():
-            time.sleep(0.02)
+        if number == 599:
+            with open(gate) as file:
+                fcntl.flock(file, fcntl.LOCK_SH)
         return [("sum", int(text))]
 
-    with ChaosCluster(3) as cluster, cluster.server() as server:
+    with ChaosCluster(3) as cluster, cluster.server() as server, open(gate, "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         job = server.startup(texts(600), parse_at_gate, reducers.sum, options=ANY)
-        while not job.skipped_total:
-            time.sleep(0.02)
+        cluster.await_report(lambda _: job.skipped_total > 0, "a task has ended", 60)
         cluster.kill(cluster.master_of(job.id))
-        gate.touch()
+        fcntl.flock(lock, fcntl.LOCK_UN)
         job.result(100)
         assert [bad.key for bad in job.bad_records()] == [*range(0, 600, 3)]

@@ -13,11 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from map_reduce.client.results.fetch import fetch_result
 from map_reduce.errors import JobError, OutputError
 from map_reduce.messages import BlockRef, Tally
+from map_reduce.messages.base import msgpack_decoder
 from map_reduce.pickling.skipped_records import SkippedRecord, decode_frame, read_frame
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
@@ -54,7 +53,7 @@ class BadRecords:
         blocks = tally.bad_blocks
         if tally.bad_list is not None:
             listed = fetch_result(tally.bad_list, path, access).read_bytes()
-            blocks = msgspec.msgpack.decode(listed, type=tuple[BlockRef, ...])
+            blocks = msgpack_decoder(tuple[BlockRef, ...]).decode(listed)
         for ref in blocks:
             path.unlink(missing_ok=True)
             with open(fetch_result(ref, path, access), "rb") as block:
