@@ -1,7 +1,8 @@
 """Describes the local files that hold the input of an attempt."""
 
+import io
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 SMALL_BYTES_MAX = 64 << 10
 """The limit for a small map output."""
@@ -20,6 +21,9 @@ class LocalEntry(NamedTuple):
 
     path: Path | None
     data: bytes = b""
+
+    def open(self) -> BinaryIO:
+        return io.BytesIO(self.data) if self.path is None else open(self.path, "rb")
 
 
 class LocalInput(NamedTuple):
@@ -42,3 +46,8 @@ class LocalInput(NamedTuple):
     entries: tuple[LocalEntry | None, ...] = ()
     journals: tuple[Path, ...] = ()
     cached_calls: Path | None = None
+
+
+BAD_RECORDS_FILE = "bad-records"
+"""The name under which an attempt hands its node the records that it has left out. It does so as
+with an entry for the cache."""
