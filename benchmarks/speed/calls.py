@@ -82,8 +82,8 @@ def main() -> None:
             took_s, peak_bytes = run_job(env, client, service.url, calls, concurrency)
             ratio = took_s / (calls * ANSWER_S / concurrency)
             print(
-                f"{client}: {len(service.times):,} calls in {took_s:.2f} s, {ratio:.2f} × the ideal, "
-                f"at most {service.in_flight_max} in flight, {peak_bytes / 1e6:.0f} MB"
+                f"{client}: {len(service.times):,} calls in {took_s:.2f} s, {ratio:.2f} × the "
+                f"ideal, at most {service.in_flight_max} in flight, {peak_bytes / 1e6:.0f} MB"
             )
         service = SlowService()
         with local_ring.running_ring(env):

@@ -16,7 +16,7 @@ from map_reduce.errors import InputEncodingError, InputUnreadableError
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.messages.local_files import BAD_RECORDS_FILE
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalEntry
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.readers.lines import Undecodable
 from map_reduce.util.lazy import LazyModule
@@ -83,7 +83,7 @@ class BadRecordFile:
         file.seek(end)
         return size_bytes
 
-    def restore(self, entry: Path, start: int, count: int, *, has_other_tokens: bool) -> None:
+    def restore(self, entry: LocalEntry, start: int, count: int, *, has_other_tokens: bool) -> None:
         """Add the records of an entry of the cache.
 
         Args:
@@ -91,7 +91,7 @@ class BadRecordFile:
         """
         if not count:
             return
-        with open(entry, "rb") as source:
+        with entry.open() as source:
             source.seek(start)
             for _ in range(count):
                 frame = skipped_records.read_frame(source)

@@ -74,9 +74,9 @@ def test_the_wait_that_an_exception_names():
     assert [read_retry_after_s(http_error(429, text)) for text in ("soon", "-3", "nan")] == [0] * 3
 
 
-def failures_until_the_end(error, each_s, most=1000):
-    breaker = CircuitBreaker()
-    for count in range(1, most):
+def failures_until_the_end(error, each_s, breaker=None):
+    breaker = breaker or CircuitBreaker()
+    for count in range(1, 1000):
         try:
             breaker.note_failure(error, None, 10, count * each_s)
         except UserCodeFailure:
@@ -94,10 +94,7 @@ def test_an_outage_ends_a_job_soon_and_other_errors_only_if_they_last():
 
 def test_a_success_begins_the_count_anew():
     breaker = CircuitBreaker()
-    for second in range(1000):
-        breaker.note_failure(ConnectionError(), None, 10, second)
-        if second % 5 == 0:
-            breaker.note_success()
-    with pytest.raises(UserCodeFailure):
-        for _ in range(100):
-            breaker.note_failure(ConnectionError(), None, 10, 1000)
+    for _ in range(99):
+        breaker.note_failure(ConnectionError(), None, 10, 0.0)
+    breaker.note_success()
+    assert failures_until_the_end(ConnectionError(), 0.0, breaker) == 100

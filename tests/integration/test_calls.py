@@ -111,10 +111,9 @@ def test_origins_counters_and_prints_belong_to_their_records(server, service):
     assert job.counters == {"calls": len(good)}
     assert [bad.record for bad in job.skipped] == ["7", "14", "21", "28", "35"]
     assert set(service.calls.values()) == {1}
-    for task in {(line.task, line.first) for line in job.logs()}:
-        texts = [line.text for line in job.logs() if (line.task, line.first) == task]
-        numbers = sorted({int(text.split()[1]) for text in texts})
-        assert texts == [f"{when} {number}" for number in numbers for when in ("before", "after")]
+    texts = [line.text for line in job.logs()]
+    assert sorted(int(text.split()[1]) for text in texts[::2]) == list(range(1, 41))
+    assert texts[1::2] == [text.replace("before", "after") for text in texts[::2]]
 
 
 @pytest.mark.parametrize("client", [client_of, async_client_of])

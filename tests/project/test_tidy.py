@@ -56,7 +56,7 @@ LAYERS = [
 FACADE = "client/server_interface.py"
 """Its place is fixed, but it also offers the pipelines that stand on the rest of the client."""
 
-PUBLIC_MODULES = {"counters", "errors", "files", "job", "maps"}
+PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
 
 PURE = ("messages", "ring", "blocks", "records", "jobs")
 DRIVERS = (

@@ -18,7 +18,7 @@ from map_reduce.errors import TaskTimeoutError
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.util.record_clock import using_clock_pause
 
-Returned = tuple[Any, BaseException | None]
+ResultOrError = tuple[Any, BaseException | None]
 """What a call has returned, or raised."""
 
 _loop_lock = threading.Lock()
@@ -78,7 +78,7 @@ class Invoker:
 
     async def call(
         self, function: Callable[..., Any], arguments: tuple[Any, ...], timeout_s: float
-    ) -> Returned:
+    ) -> ResultOrError:
         """Call a function in a copy of the current context. Iterators in place of its result
         become lists."""
         clock = _CallClock(timeout_s)
@@ -99,7 +99,9 @@ class Invoker:
             "in Options(timeout_s=600)"
         )
 
-    async def _call(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Returned:
+    async def _call(
+        self, function: Callable[..., Any], arguments: tuple[Any, ...]
+    ) -> ResultOrError:
         try:
             if is_async(function):
                 result = function(*arguments)
@@ -118,7 +120,7 @@ class Invoker:
             return None, error
 
 
-def _call_in_thread(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Returned:
+def _call_in_thread(function: Callable[..., Any], arguments: tuple[Any, ...]) -> ResultOrError:
     try:
         return read_iterator(function(*arguments)), None
     except BaseException as error:  # noqa: BLE001  a future would add its frames to the traceback
