@@ -76,6 +76,10 @@ def results() -> None:
 
 
 async def awaited(job: Counts) -> None:
+    async def ask(number: int, line: str) -> list[tuple[str, int]]:
+        return [(line, 1)]
+
+    assert_type(server.startup(lines, ask, total), Counts)
     assert_type(await job, dict[str, int])
     first, _ = await asyncio.gather(job, job)
     assert_type(first, dict[str, int])
