@@ -6,7 +6,7 @@ import pytest
 
 from map_reduce import Cache, Options, reducers
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*left out")
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -113,8 +113,7 @@ def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
 
 def test_a_bad_record_before_the_batches_does_not_make_them_smaller(read):
     numbers = read(["1", "x", "2", "3"], options=Options(on_bad_record="skip:1")).map(int)
-    with pytest.warns(UserWarning, match="left out"):
-        assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
+    assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
 
 
 def test_wrong_limits_are_refused_where_they_are_written(read):

@@ -98,8 +98,7 @@ def test_bad_records_are_left_out_and_can_be_replayed(server):
 
     options = Options(on_bad_record="skip:2")
     job = server.startup({"a": "1", "b": "two", "c": ""}, parse, total, options=options)
-    with pytest.warns(UserWarning, match="left out"):
-        assert job.result() == {"a": 1}
+    assert job.result() == {"a": 1}
     assert [(bad.where, bad.record) for bad in job.skipped] == [
         ("key 'b'", "'two'"),
         ("key 'c'", "''"),
