@@ -1,7 +1,8 @@
 """Describes the local files that hold the input of an attempt."""
 
+import io
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 SMALL_BYTES_MAX = 64 << 10
 """The limit for a small map output."""
@@ -13,6 +14,16 @@ class LocalSource(NamedTuple):
     path: Path
     offset: int
     length_bytes: int
+
+
+class LocalEntry(NamedTuple):
+    """An entry of the cache: a local file or, without a path, the bytes themselves."""
+
+    path: Path | None
+    data: bytes = b""
+
+    def open(self) -> BinaryIO:
+        return io.BytesIO(self.data) if self.path is None else open(self.path, "rb")
 
 
 class LocalInput(NamedTuple):
@@ -32,6 +43,11 @@ class LocalInput(NamedTuple):
     sources: tuple[LocalSource, ...] = ()
     digests: bool = True
     side_inputs: tuple[Path, ...] = ()
-    entries: tuple[Path | None, ...] = ()
+    entries: tuple[LocalEntry | None, ...] = ()
     journals: tuple[Path, ...] = ()
     cached_calls: Path | None = None
+
+
+BAD_RECORDS_FILE = "bad-records"
+"""The name under which an attempt hands its node the records that it has left out. It does so as
+with an entry for the cache."""
