@@ -87,7 +87,7 @@ class _Round(NamedTuple):
 
 
 class _Preview:
-    """Computes the first items of stages. Those of a stage that keeps origins are (origin, item)."""
+    """Computes the first items of stages; if a stage keeps origins, as (origin, item) pairs."""
 
     def __init__(self, runner: PipelineRunner, planned: Planned, options: Options) -> None:
         if options.skip is not None and options.skip.share is not None:

@@ -1,6 +1,6 @@
 """The types of items flow through the steps of a pipeline."""
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +93,20 @@ def joins(rows: Pipeline[Row], texts: Pipeline[str]) -> None:
     assert_type(rows.join(texts, on=len, how="right"), Pipeline[tuple[Row | None, str]])
     assert_type(rows.join(texts, on=len, how="outer"), Pipeline[tuple[Row | None, str | None]])
     assert_type(rows.join(texts, on=len, how="anti"), Pipeline[Row])
+
+
+def calls(texts: Pipeline[str]) -> None:
+    async def ask(text: str) -> list[int]:
+        return [len(text)]
+
+    async def stream(texts: object) -> AsyncIterator[float]:
+        yield 1.0
+
+    assert_type(texts.map(length, concurrency=5, rate="1/s", retry=2), Pipeline[int])
+    assert_type(texts.map(ask), Pipeline[list[int]])
+    assert_type(texts.filter(ask), Pipeline[str])
+    assert_type(texts.flat_map(ask), Pipeline[int])
+    assert_type(texts.map_batches(stream), Pipeline[float])
 
 
 async def actions(texts: Pipeline[str]) -> None:
