@@ -10,7 +10,7 @@ import msgspec
 
 from map_reduce.client.cluster.status import ClusterStatus, cluster_status
 from map_reduce.client.formatting import address_column_width, format_missing_nodes, format_phase
-from map_reduce.client.progress import format_position, list_stages
+from map_reduce.client.progress import format_calls, format_position, list_stages
 from map_reduce.messages import JobLine, NodeStatus
 
 SMALL_RING_WARNINGS = {
@@ -107,6 +107,7 @@ def status_text(status: ClusterStatus) -> str:
             f"{line['records']:>12,}"
         )
         counted = [format_position(list_stages(job.progress))] if job.progress.stages else []
+        counted += [format_calls(job.progress.calls)] if job.progress.calls else []
         counted += [f"{name} {count:,}" for name, count in job.counters]
         counted += [f"left out {job.skipped:,}"] if job.skipped else []
         if job.waiting_for:

@@ -63,6 +63,8 @@ class JobReport(msgspec.Struct, frozen=True):
         cache: what the job has reused from the cache, and why it has mapped the rest; "" if it has
             no cache.
         records_reused: the input records whose output came from the cache.
+        calls, calls_retried: the calls of functions with a concurrency, a rate or retries, and how
+            many of them were retries. Calls of attempts that were lost are not included.
     """
 
     job_id: str
@@ -85,6 +87,8 @@ class JobReport(msgspec.Struct, frozen=True):
     grouping_share: float | None = None
     cache: str = ""
     records_reused: int = 0
+    calls: int = 0
+    calls_retried: int = 0
 
     @classmethod
     def of(
@@ -115,6 +119,8 @@ class JobReport(msgspec.Struct, frozen=True):
             grouping_share=_library_share(figures, figures.grouping_s),
             cache=describe_cache(figures),
             records_reused=figures.records_reused,
+            calls=figures.calls_started,
+            calls_retried=figures.calls_retried,
         )
 
     def __str__(self) -> str:
@@ -133,6 +139,8 @@ class JobReport(msgspec.Struct, frozen=True):
         if self.masters > 1:
             repeated = f"at least {repeated}" if self.repeated else "repeats unknown"
             repeated += f"; {self.masters} masters"
+        if self.calls:
+            repeated += f"; {self.calls:,} calls, {self.calls_retried:,} of them retries"
         return (
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
             f"{self.speed_up:.2f} × one core "

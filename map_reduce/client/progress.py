@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from map_reduce.messages import ENDED, Progress
+from map_reduce.messages import ENDED, CallProgress, Progress
 
 GAP_S_MAX = 0.5
 """If a client neither asked nor waited for an answer for longer than this, it has not seen when the
@@ -89,6 +89,17 @@ def format_position(stages: Sequence[StageInfo]) -> str:
     return f"stage {stage.number} of {len(stages)}"
 
 
+def format_calls(calls: CallProgress | None) -> str:
+    """Return "9.8 calls/s, 50 in flight, 3 retried, 12 waiting for the rate"; "" for None."""
+    if calls is None:
+        return ""
+    digits = 0 if calls.per_s >= 100 else 1
+    parts = [f"{calls.per_s:,.{digits}f} calls/s", f"{calls.in_flight:,} in flight"]
+    parts += [f"{calls.retried:,} retried"] if calls.retried else []
+    parts += [f"{calls.waiting:,} waiting for the rate"] if calls.waiting else []
+    return ", ".join(parts)
+
+
 def _estimate_remaining_s(phase: str, fraction: float, elapsed_s: float) -> float | None:
     if phase in ("map", "reduce") and fraction > 0:
         return elapsed_s * (1 - fraction) / fraction
@@ -124,6 +135,12 @@ class JobProgress(NamedTuple):
         """The stage that runs, or in which the pipeline has ended; None for other jobs."""
         return current_stage(self.stages)
 
+    @property
+    def calls(self) -> CallProgress | None:
+        """While a step with a concurrency, a rate or retries runs: its calls ``per_s``, those
+        ``in_flight`` and ``waiting`` for the rate, and those ``started`` and ``retried`` so far."""
+        return None
+
     @classmethod
     def of(cls, progress: Progress) -> JobProgress:
         fraction, stages = progress.fraction, list_stages(progress)
@@ -142,26 +159,36 @@ class JobProgress(NamedTuple):
             fraction=fraction,
             remaining_s=remaining_s,
         )
-        return _PipelineProgress.with_stages(snapshot, stages) if stages else snapshot
+        return (
+            _PipelineProgress.with_stages(snapshot, stages, progress.calls) if stages else snapshot
+        )
 
 
 class _PipelineProgress(JobProgress):
     """Keeps the stages beside the tuple, since programs unpack a fixed number of elements."""
 
     _stages: tuple[StageInfo, ...] = ()
+    _calls: CallProgress | None = None
 
     @classmethod
-    def with_stages(cls, snapshot: JobProgress, stages: tuple[StageInfo, ...]) -> JobProgress:
+    def with_stages(
+        cls, snapshot: JobProgress, stages: tuple[StageInfo, ...], calls: CallProgress | None
+    ) -> JobProgress:
         progress = cls(*snapshot)
-        progress._stages = stages
+        progress._stages, progress._calls = stages, calls
         return progress
 
     @property
     def stages(self) -> tuple[StageInfo, ...]:
         return self._stages
 
+    @property
+    def calls(self) -> CallProgress | None:
+        return self._calls
+
     def __repr__(self) -> str:
-        return f"{repr(JobProgress(*self))[:-1]}, stages={self._stages!r})"
+        calls = "" if self._calls is None else f", calls={self._calls!r}"
+        return f"{repr(JobProgress(*self))[:-1]}, stages={self._stages!r}{calls})"
 
 
 class JobTimer:

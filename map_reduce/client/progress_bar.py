@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from map_reduce.client.progress import JobProgress, format_position
+from map_reduce.client.progress import JobProgress, format_calls, format_position
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
@@ -125,6 +125,8 @@ def _format_details(progress: JobProgress) -> str:
     stage = progress.stage
     if len(progress.stages) > 1:
         details.insert(0, format_position(progress.stages))
+    if progress.calls is not None:
+        details.append(format_calls(progress.calls))
     if progress.remaining_s is not None:
         details.append(f"about {progress.remaining_s:.0f} s left")
     elif stage is not None and stage.remaining_s is not None:

@@ -14,7 +14,7 @@ from map_reduce.errors import (
     ConfigError,
     JobLostError,
 )
-from map_reduce.messages import ENDED, Figures, JobLine, NodeStatus
+from map_reduce.messages import ENDED, CallProgress, Figures, JobLine, NodeStatus
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 
@@ -40,6 +40,7 @@ class JobInfo:
         kept: whether the cluster still has the job, and its results if it is done.
         waits_for: ``waiting_for`` as text, which tells if other nodes have these addresses now.
         stages: the stages of a pipeline; other jobs have none.
+        calls: see :attr:`JobProgress.calls`.
     """
 
     id: str
@@ -54,6 +55,7 @@ class JobInfo:
     kept: bool = True
     waits_for: str = ""
     stages: tuple[StageInfo, ...] = ()
+    calls: CallProgress | None = None
 
 
 def list_cluster_jobs(access: Session) -> list[JobInfo]:
@@ -100,6 +102,7 @@ def merge_job_lines(
             line.progress.elapsed_s,
             waits_for=format_missing_nodes(line.waiting_for, answering),
             stages=list_stages(line.progress),
+            calls=line.progress.calls,
         )
         for line, master in latest_job_lines(lines)
     ]

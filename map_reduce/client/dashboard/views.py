@@ -152,6 +152,7 @@ def _progress_view(progress: Progress) -> JsonObject:
         "maps": (progress.map_tasks_done, progress.map_tasks_total),
         "reduces": (progress.reduce_tasks_done, progress.reduce_tasks_total),
         "attempts_failed": progress.attempts_failed,
+        "calls": None if progress.calls is None else msgspec.structs.asdict(progress.calls),
     }
 
 

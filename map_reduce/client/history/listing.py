@@ -25,7 +25,7 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import format_position, list_stages
+from map_reduce.client.progress import format_calls, format_position, list_stages
 from map_reduce.errors import (
     NoNodeError,
 )
@@ -56,6 +56,7 @@ def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
                 time_s=ended.time_s,
                 ended_at_s=ended.ended_at_s,
                 stages=ended.stages,
+                calls=None,
             )
         jobs.append(job)
     return jobs + [*past.values()][: None if past_max == math.inf else int(past_max)]
@@ -134,4 +135,6 @@ def _format_table(jobs: Sequence[JobInfo]) -> str:
             f"{format_phase(job.phase):<11}{position.ljust(width)}"
             f"{ended:<18}{took:>8}  {results:<9}{job.master or '-'}{waits}"
         )
+        if job.calls is not None:
+            lines.append(f"    {format_calls(job.calls)}")
     return "\n".join(lines)

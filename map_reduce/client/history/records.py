@@ -30,7 +30,7 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import JobProgress, StageInfo
+from map_reduce.client.progress import JobProgress, StageInfo, format_calls
 from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.errors import (
     JobLostError,
@@ -137,6 +137,7 @@ class JobRecord:
         progress = self.progress
         rows += [("tasks", f"{progress.tasks_done:,} of {progress.tasks_total:,}")]
         rows += [("records", f"{progress.records:,}")]
+        rows += [("calls", format_calls(progress.calls))] if progress.calls else []
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
         if self.skipped_total:
             rows.append(("left out", f"{self.skipped_total:,} records and keys"))

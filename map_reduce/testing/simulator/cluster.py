@@ -28,6 +28,7 @@ class SimulatedAttempt(msgspec.Struct):
     rejected_sources: bool = False  # map outputs that it had
     bounds: bytes | None = None  # of the partitions, as sent to a map
     records: range = range(0)  # the records that a map kept in the end
+    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
 
 
 @dataclass

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from map_reduce.messages import (
+    Allowance,
     AttemptId,
     Failed,
     MapOutput,
@@ -17,6 +18,7 @@ from map_reduce.messages import (
     StartAttempt,
     WholeWork,
 )
+from map_reduce.testing.simulator.calls import make_calls
 from map_reduce.testing.simulator.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.simulator.world import Host, RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
@@ -82,6 +84,15 @@ class SimulatedPool:
 
     def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
         order, rest = yield from self._share(assignment, run)
+        if assignment.calls is not None:
+            yield from make_calls(
+                run,
+                assignment.calls,
+                self._draws,
+                self._cluster.world.now_s,
+                lambda: self._running.get(run.attempt) is run,
+            )
+            order = _without_waits(order)
         outcome = self._cluster.work.outcome(order, self._node.number)
         output: OutputData = None
         if isinstance(outcome, MapOutput):
@@ -129,3 +140,11 @@ class SimulatedPool:
             return order, None
         mapping = msgspec.structs.replace(mapping, last=rest.first)
         return msgspec.structs.replace(order, work=mapping), rest
+
+
+def _without_waits(order: StartAttempt) -> StartAttempt:
+    """Return the order for calls whose waits have passed in virtual time."""
+    work, replace = order.work, msgspec.structs.replace
+    assert isinstance(work, MapWork)
+    assert work.calls is not None
+    return replace(order, work=replace(work, calls=replace(work.calls, allowance=Allowance())))

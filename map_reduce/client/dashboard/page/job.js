@@ -230,6 +230,7 @@ function drawCost({ report, explanation, progress, memory, over }) {
   const figure = (name, value, note) => h("div", {}, h("dt", {}, name), h("dd", {}, value, note && h("small", {}, note)));
   const shares = [[report.reading_share, "reading"], [report.user_code_share, "in your functions"], [report.grouping_share, "grouping"]]
     .filter(([share]) => share !== null).map(([share, name]) => `${Math.round(share * 100)} % ${name}`).join(", ");
+  const { calls } = progress;
   const told = over || report.attempts > 0; // the master adds them up now and then
   const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} × one core`;
   return [
@@ -237,6 +238,9 @@ function drawCost({ report, explanation, progress, memory, over }) {
     h("dl", { class: "figures" },
       figure("time", time(progress.elapsed_s), faster),
       figure("records", short(progress.records)),
+      calls && figure("calls a second", calls.per_s < 100 ? calls.per_s.toFixed(1) : count(Math.round(calls.per_s)), `${count(calls.started)} so far, ${count(calls.retried)} retried`),
+      calls && figure("calls in flight", count(calls.in_flight), `${count(calls.waiting)} waiting for the rate`),
+      !calls && report.calls > 0 && figure("calls", count(report.calls), `${count(report.calls_retried)} retried`),
       figure("read", size(report.read_bytes || progress.bytes_done)),
       told && figure("shuffled", size(report.shuffled_bytes)),
       memory > 0 && figure("memory", size(memory), "of all workers, at most"),

@@ -1,0 +1,119 @@
+"""In the simulator, with deaths, pauses, cuts and takeovers: the limits of calls hold at every
+moment, and a function that gives another answer each time has one outcome for each record."""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+from dataclasses import replace
+from itertools import accumulate
+from typing import NamedTuple
+
+import pytest
+from simulated_pipelines import simulate_case
+
+from map_reduce.jobs.scheduling.call_shares import CallShares
+from map_reduce.testing.simulator import calls, pool
+from map_reduce.testing.simulator.plan import JobFault, draw_plan, with_restarts
+
+RECORDS, CONCURRENCY, RATE, WINDOW_S = 200, 12, 25, 2.0
+
+LIMITS = (
+    {"concurrency": CONCURRENCY},
+    {"concurrency": CONCURRENCY, "rate": f"{RATE}/s"},
+    {"rate": f"{RATE}/s"},
+    {"concurrency": 4 * CONCURRENCY, "rate": f"{RATE}/s"},
+)
+
+
+class Labelling(NamedTuple):
+    """Records are shuffled by random labels, so a second outcome would go to another reduce."""
+
+    pipeline: object
+
+    @classmethod
+    def of(cls, server, limits):
+        labelled = server.read([*range(RECORDS)]).map(lambda n: (os.urandom(1), n), **limits)
+        return cls(labelled.group_by(lambda pair: pair[0]))
+
+    def wrong(self, items, counters):
+        numbers = sorted(number for _, pairs in items for _, number in pairs)
+        return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """The attempts that have made calls."""
+    made = []
+
+    def make_calls(run, *arguments):
+        made.append(run)
+        return calls.make_calls(run, *arguments)
+
+    monkeypatch.setattr(pool, "make_calls", make_calls)
+    return made
+
+
+def find_excess(runs, limits, slots):
+    """Say which limit the calls exceed. Each worker can be one call ahead of its rate."""
+    times = [call for run in runs for call in run.calls]
+    changes = sorted([(began, 1) for began, _ in times] + [(ended, -1) for _, ended in times])
+    peak = max(accumulate(change for _, change in changes))
+    if peak > limits.get("concurrency", peak):
+        return f"{peak} calls in flight"
+    starts = sorted(began for began, _ in times)
+    most = max(bisect_left(starts, at + WINDOW_S) - index for index, at in enumerate(starts))
+    if "rate" in limits and most > RATE * WINDOW_S + slots:
+        return f"{most} calls in {WINDOW_S} s"
+    return None
+
+
+def simulate(server, runs, plan, limits):
+    runs.clear()
+    verdict, _ = simulate_case(Labelling.of(server, limits), plan)
+    return verdict, verdict.violation or find_excess(runs, limits, plan.nodes * plan.slots)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 60), marks=pytest.mark.slow)])
+def test_limits_hold_and_each_record_has_one_outcome(server, runs, seeds):
+    takeovers = repeats = 0
+    for seed in seeds:
+        plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
+        verdict, problem = simulate(server, runs, plan, LIMITS[seed % len(LIMITS)])
+        assert problem is None, f"seed {seed}"
+        takeovers += verdict.takeovers
+        repeats += sum(len(run.calls) for run in runs) - RECORDS
+    assert takeovers
+    assert repeats
+
+
+def calm_plan(monkeypatch, *acts):
+    monkeypatch.setattr("simulated_pipelines.spread_over_stages", lambda plan, stages: plan)
+    return replace(draw_plan(3), calm=False, nodes=5, slots=1, splits=4, heavy=True, acts=acts)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limits", LIMITS[2:])
+def test_without_faults_the_rate_is_used_and_no_call_is_repeated(server, runs, monkeypatch, limits):
+    monkeypatch.setattr(calls, "CALL_MS", (50, 100))
+    monkeypatch.setattr(pool, "WORK_MS", (1, 1))
+    monkeypatch.setattr(pool, "SHARE_MS", (1, 1))
+    assert simulate(server, runs, calm_plan(monkeypatch), limits)[1] is None
+    starts = sorted(began for run in runs for began, _ in run.calls)
+    assert len(starts) == RECORDS
+    assert starts[-1] - starts[0] < 1.2 * RECORDS / RATE
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_master_that_is_cut_off_with_its_attempt_stops_calling(server, runs, monkeypatch, waits):
+    """If the next master does not wait for the leases, the check finds too many calls."""
+    if not waits:
+        monkeypatch.setattr(CallShares, "_is_closed", lambda self, now_s: False)
+    monkeypatch.setattr(calls, "CALL_MS", (600, 600))
+    cuts = (JobFault(1_000_000, "cut", (0, other), 12_000_000, stage=1) for other in range(1, 5))
+    plan = replace(calm_plan(monkeypatch, *cuts), submitted=True)
+    verdict, problem = simulate(server, runs, plan, LIMITS[0])
+    assert verdict.takeovers
+    assert problem is None if waits else problem.endswith("calls in flight")
