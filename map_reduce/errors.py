@@ -364,7 +364,8 @@ def attributes_of(error: BaseException) -> dict[str, Any]:
 def give_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
     """Set the attributes of an exception from :func:`made`."""
     for name, value in attributes.items():
-        if getattr(error, name, error) is value:
-            continue  # OSError would show a file name that was set to None
+        with suppress(AttributeError):  # not getattr: a __getattr__ can need missing attributes
+            if object.__getattribute__(error, name) is value:
+                continue  # OSError would show a file name that was set to None
         with suppress(AttributeError, TypeError):  # read-only: set from the arguments
             object.__setattr__(error, name, value)  # works for a frozen dataclass, too

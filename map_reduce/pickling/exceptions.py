@@ -92,6 +92,8 @@ class _PartialExceptionPickler(_ExceptionPickler):
             for name, attribute in attributes_of(value).items()
             if _is_sendable(attribute)
         }
+        if hasattr(type(value), "__getattr__"):  # it can look for them, as that of HTTPError does
+            attributes = dict.fromkeys(attributes_of(value)) | attributes
         chain = cause, None if cause or suppressed else context, suppressed
         return made, (type(value), arguments), (attributes, chain), None, None, restore
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import threading
+import traceback
 from urllib.error import HTTPError
 
 import pytest
@@ -89,7 +90,9 @@ def test_retries_do_not_multiply_with_attempts_and_the_error_names_its_line(
     (path := tmp_path / "numbers.txt").write_text("".join(f"{number}\n" for number in range(40)))
     with pytest.raises(MapError, match=r"(?s)HTTP Error 503.*line 17 of .*numbers.txt") as caught:
         server.read(path).map(int).map(client_of(service), concurrency=8, retry=QUICK).collect()
-    assert isinstance(caught.value.__cause__, HTTPError)
+    assert isinstance(caught.value, HTTPError)
+    assert caught.value.code == 503
+    assert "HTTP Error 503" in "".join(traceback.format_exception(caught.value))
     assert service.calls[17] == QUICK.attempts
     assert all(count == 1 for number, count in service.calls.items() if number != 17)
 
