@@ -36,7 +36,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
         delay_s: the first call of a worker waits this long, so that workers take turns.
     """
 
-    version: Count = 0
+    version: int = 0
     calls: Count = 1
     rate_per_s: float = math.inf
     lease_s: float = math.inf
