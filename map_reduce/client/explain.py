@@ -19,6 +19,7 @@ from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
+from map_reduce.job import Job
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread
@@ -63,6 +64,8 @@ class JobReport(msgspec.Struct, frozen=True):
         cache: what the job has reused from the cache, and why it has mapped the rest; "" if it has
             no cache.
         records_reused: the input records whose output came from the cache.
+        calls, calls_retried: the calls of functions with a concurrency, a rate or retries, and how
+            many of them were retries. Calls of attempts that were lost are not included.
     """
 
     job_id: str
@@ -85,6 +88,8 @@ class JobReport(msgspec.Struct, frozen=True):
     grouping_share: float | None = None
     cache: str = ""
     records_reused: int = 0
+    calls: int = 0
+    calls_retried: int = 0
 
     @classmethod
     def of(
@@ -115,6 +120,8 @@ class JobReport(msgspec.Struct, frozen=True):
             grouping_share=_library_share(figures, figures.grouping_s),
             cache=describe_cache(figures),
             records_reused=figures.records_reused,
+            calls=figures.calls_started,
+            calls_retried=figures.calls_retried,
         )
 
     def __str__(self) -> str:
@@ -133,6 +140,8 @@ class JobReport(msgspec.Struct, frozen=True):
         if self.masters > 1:
             repeated = f"at least {repeated}" if self.repeated else "repeats unknown"
             repeated += f"; {self.masters} masters"
+        if self.calls:
+            repeated += f"; {self.calls:,} calls, {self.calls_retried:,} of them retries"
         return (
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
             f"{self.speed_up:.2f} × one core "
@@ -144,12 +153,16 @@ class JobReport(msgspec.Struct, frozen=True):
 
 def describe_cache(figures: Figures) -> str:
     """Say what a job has reused from the cache; "" if it has no cache."""
+    text, needed = figures.cache, figures.calls_needed
+    if needed:
+        calls = f"reused {figures.calls_reused:,} of {needed:,} call{'' if needed == 1 else 's'}"
+        text = f"{calls}. {text}" if text else calls
     if not figures.entries_unusable:
-        return figures.cache
+        return text
     entries = (
         "1 entry" if figures.entries_unusable == 1 else f"{figures.entries_unusable:,} entries"
     )
-    return f"{figures.cache}; mapped {entries} again (damaged or gone)"
+    return f"{text}; mapped {entries} again (damaged or gone)"
 
 
 def user_code_share(figures: Figures) -> float | None:
@@ -386,6 +399,24 @@ def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) 
         partitions=partitions_for(splits.count, figures.slots, total),
         combines=combines,
     )
+
+
+def explain_estimated_calls(
+    figures: Figures, sample: SampleInput, job: Job, records: int, called: int
+) -> Explanation:
+    """Estimate a job with managed calls. Of the sample's ``records``, only some were ``called``."""
+    policy, calls = job.call_policy, round(records * sample.scale)
+    assert policy is not None
+    shuffled_bytes = figures.shuffled_bytes * records // max(1, called)
+    explanation = explain_estimated(
+        msgspec.structs.replace(figures, shuffled_bytes=shuffled_bytes),
+        msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
+        combines=job.combine is not None,
+    )
+    advice = f"the times leave out the job's calls of map, which are about {calls:,}"
+    if policy.rate_per_s:
+        advice += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
+    return dataclasses.replace(explanation, advice=(advice,))
 
 
 def _build_explanation(

@@ -56,7 +56,7 @@ def of_job(job_id: str) -> str:
 
 def temporary_prefixes(job_id: str) -> tuple[str, ...]:
     """The prefixes of blocks that are useless once a job has ended."""
-    return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions")
+    return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions", f"{job_id}/calls/")
 
 
 def job_of(name: str) -> str:
@@ -77,7 +77,9 @@ def is_temporary(name: str) -> bool:
 def is_task_output(name: str) -> bool:
     """Whether only nodes store such a block."""
     job_id = job_of(name)
-    return name.startswith((f"{job_id}/map/", f"{job_id}/result/", f"{job_id}/parts/"))
+    return name.startswith(
+        tuple(f"{job_id}/{kind}/" for kind in ("map", "result", "parts", "calls"))
+    )
 
 
 def specification(job_id: str) -> str:
@@ -111,6 +113,11 @@ def map_output(attempt: AttemptId) -> str:
     return f"{attempt.job_id}/map/{attempt_suffix(attempt)}"
 
 
+def journals(attempt: AttemptId) -> str:
+    """The prefix of the journals of calls for an attempt's split."""
+    return f"{attempt.job_id}/calls/{attempt.stage}-{attempt.task}/"
+
+
 def result(attempt: AttemptId, choice: int = 0) -> str:
     return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}", choice)
 
@@ -123,6 +130,16 @@ def result_parts(job_id: str, epoch: int) -> str:
 def sample(attempt: AttemptId) -> str:
     """The sample of the keys in an attempt's result."""
     return f"{result(attempt)}.sample"
+
+
+def bad_records(attempt: AttemptId) -> str:
+    """What an attempt has left out. Unlike the output of its stage, it lasts as long as the job."""
+    return f"{attempt.job_id}/result/bad.{attempt.phase}.{attempt_suffix(attempt)}"
+
+
+def bad_record_list(job_id: str, epoch: int) -> str:
+    """The list of a job's blocks with bad records, made by the master of an epoch."""
+    return f"{job_id}/parts/{epoch}.bad"
 
 
 def stage_end(job_id: str, epoch: int, stage: int) -> str:

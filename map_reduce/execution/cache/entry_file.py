@@ -4,6 +4,7 @@
     │ segments, or pickled ([keys], [values]) ││ msgpack ││ length of the summary │
     └───────────────────────────────────────┘└─────────┘└───────────────────────┘
 
+If records were left out, they follow the output (``pickling/skipped_records.py``).
 The summary comes last, so a finished output becomes an entry without being copied. The cache's
 store checks the file's bytes.
 """
@@ -21,6 +22,7 @@ from map_reduce.execution.shuffle.segments import HEADER, SegmentHeader, read_he
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ObjectTokens
+from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.tally import Tally
 
 _LENGTH_BYTES = 4
@@ -31,6 +33,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         tokens: those by which the output's pickles refer to the script's classes and markers.
+        bad_bytes: the size of the records that were left out.
     """
 
     size_bytes: int
@@ -39,6 +42,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     bytes_in: int
     tally: Tally
     tokens: ObjectTokens
+    bad_bytes: int = 0
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:
@@ -48,30 +52,32 @@ def append_summary(path: Path, summary: OutputSummary) -> None:
         file.write(data + len(data).to_bytes(_LENGTH_BYTES, "big"))
 
 
-def read_summary(path: Path) -> OutputSummary | None:
+def read_summary(entry: LocalEntry) -> OutputSummary | None:
     """Return the summary of an entry; None if it cannot be read, or has another format."""
     try:
-        with open(path, "rb") as file:
+        with entry.open() as file:
             file.seek(-_LENGTH_BYTES, os.SEEK_END)
             length = int.from_bytes(file.read(), "big")
             start = file.seek(-_LENGTH_BYTES - length, os.SEEK_END)
             summary = msgpack_decoder(OutputSummary).decode(file.read(length))
     except (OSError, *NOT_DECODABLE):
         return None
-    return summary if summary.size_bytes == start else None
+    lacks_bad_records = summary.tally.records_skipped and not summary.bad_bytes
+    is_whole = summary.size_bytes + summary.bad_bytes == start and not lacks_bad_records
+    return summary if is_whole else None
 
 
-def read_segments(path: Path, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
+def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
     """Yield the segments of an output: each header, and the segment's bytes including it."""
-    with open(path, "rb") as file:
+    with entry.open() as file:
         while file.tell() < size_bytes:
             start = file.read(HEADER.size)
             header = read_header(start, "an entry of the cache")
             yield header, start + file.read(header.body_bytes)
 
 
-def read_pairs(path: Path, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
+def read_pairs(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
     """Yield the keys and the values of an output that is not shuffled, in order."""
-    with open(path, "rb") as file:
+    with entry.open() as file:
         while file.tell() < size_bytes:
             yield load(file, "the items in the cache")

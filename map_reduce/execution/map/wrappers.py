@@ -23,6 +23,18 @@ from map_reduce.readers.lines import Undecodable
 MapCallable = Callable[[Any, Any], Any]
 
 
+def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
+    """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
+    if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
+        raise BadPairError
+    key, value = pair
+    hash(key)
+    canonical_form(key)
+    if sorts:
+        compare_with_itself(key)
+    return key, value
+
+
 class TracingMap:
     """Notes each record before it is mapped, so that a crash of the process can be traced to it."""
 
@@ -69,14 +81,15 @@ class SkippingMap:
 
     def __call__(self, key: Any, record: Any) -> list[tuple[Any, Any]]:
         cursor, bad_records = self._cursor, self._bad_records
-        if (bad := self._known_as_bad(record)) is not None:
-            bad_records.skip("map", bad)
+        known = bad_records.known("map", cursor.position)
+        if (bad := self._unreadable(record) if known is None else known.bad) is not None:
+            bad_records.skip("map", bad, cursor.task_input(), known)
             return []
         counters, pair = bad_records.snapshot_counters(), NO_PAIR
         try:
             pairs = []
             for pair in self._function(key, record):
-                pairs.append(self._checked(pair))
+                pairs.append(check_pair(pair, self._sorts))
             self._try_keys([key for key, _ in pairs])
             if bad_records.pickling:
                 self._try_pickling(pairs)
@@ -86,35 +99,21 @@ class SkippingMap:
             )
             bad_records.restore_counters(counters)
             # Positions shift on a node that cannot read an earlier file of the split.
-            bad_records.failed(
-                "map", cursor.name() if cursor.batch.path else cursor.position, failure
-            )
+            identifier = cursor.name() if cursor.batch.path else cursor.position
+            bad_records.failed("map", identifier, failure, cursor.task_input())
             return []
         finally:
             if self._note is not None:
                 self._note("", -1, "", "")
         return pairs
 
-    def _known_as_bad(self, record: Any) -> BadRecord | None:
-        """Describe a record that has crashed earlier attempts, or could not be read."""
-        if (known := self._bad_records.known("map", self._cursor.position)) is not None:
-            return known.bad
+    def _unreadable(self, record: Any) -> BadRecord | None:
+        """Describe a record that could not be read."""
         if type(record) is Undecodable:
             return BadRecord(self._cursor.name(), format_value(record.data), record.reason)
         if type(record) is UnreadableInput:
             return BadRecord(self._cursor.name(), "", record.reason)
         return None
-
-    def _checked(self, pair: Any) -> tuple[Any, Any]:
-        """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
-        if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
-            raise BadPairError
-        key, value = pair
-        hash(key)
-        canonical_form(key)
-        if self._sorts:
-            compare_with_itself(key)
-        return key, value
 
     def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
         """Raise UserCodeFailure if a key or value cannot be pickled."""

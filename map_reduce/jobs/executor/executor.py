@@ -36,8 +36,8 @@ from map_reduce.jobs.master.context import LocalPeer
 from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     AdoptJob,
+    AllowCalls,
     Answer,
-    CacheWork,
     CheckFunctions,
     DeleteStageData,
     Done,
@@ -59,19 +59,23 @@ from map_reduce.messages import (
     StopAttempt,
     WholeWork,
     get_split_block,
+    get_split_pieces,
     names,
 )
-from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
 from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
+    from map_reduce.cache import store as cache_store
     from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor import entry_uploads
+    from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.restored import RestoredJobs
-else:  # only for jobs with a cache
+else:  # only for jobs with a cache, or with limits for calls
+    cache_store = LazyModule("map_reduce.cache.store")
     entry_uploads = LazyModule("map_reduce.jobs.executor.entry_uploads")
 
 log = LazyLogger(__name__)
@@ -113,6 +117,7 @@ class Executor:
         driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
         fetching: creates the object that fetches inputs.
         cache: for jobs that use one.
+        journals: returns those of calls, for jobs that have any.
         restored: keeps work over restarts, if the node has a data folder.
     """
 
@@ -129,9 +134,11 @@ class Executor:
         settings: ExecutorSettings,
         observers: ExecutorObservers | None = None,
         cache: CacheStore | None = None,
+        journals: Callable[[], CallJournals] | None = None,
         restored: RestoredJobs | None = None,
     ) -> None:
         self._cache = cache
+        self._journals = journals
         observers = observers or ExecutorObservers()
         self._me = me
         self._driver = driver
@@ -164,6 +171,8 @@ class Executor:
         return answer_each(message.orders, self._handle_order)
 
     def _handle_order(self, order: Order) -> Answer:
+        if isinstance(order, AllowCalls):
+            return self.allow(order)
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
     def start(self, order: StartAttempt) -> Answer:
@@ -231,6 +240,17 @@ class Executor:
         self._pool.stop(*msgspec.structs.astuple(attempt))
         return Done()
 
+    def allow(self, order: AllowCalls) -> Answer:
+        """Pass an allowance on to its attempt, unless that has ended."""
+        with self._lock:
+            refusal = self._state.check_epoch(order)
+            link = self._state.call_links.get(order.attempt)
+        if refusal is not None:
+            return refusal
+        if link is not None:
+            link.allow(order.allowance)
+        return Done()
+
     def end_job(self, job_id: str, *, blocks: bool) -> None:
         """Stop the job's attempts and delete what this node keeps for it."""
         with self._lock:
@@ -273,7 +293,9 @@ class Executor:
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
-        if order.side_inputs or ((cache := _cache_work(order)) and cache.split.ranges):
+        if get_split_pieces(work.split):
+            return None
+        if order.side_inputs or (isinstance(work, MapWork) and _reads_earlier_work(work)):
             return None
         if order.functions.ref is None:
             return LocalInput()
@@ -294,9 +316,21 @@ class Executor:
             self._fetcher.forget(order.attempt)
 
     def _submit(self, order: StartAttempt, local: LocalInput) -> None:
+        bad_records: Path | None = None
+
+        def take_file(take_other: Callable[[str, Path], None], name: str, path: Path) -> None:
+            nonlocal bad_records
+            if name == BAD_RECORDS_FILE:
+                bad_records = path
+            else:
+                take_other(name, path)
+
         def ended(outcome: Outcome, output: OutputData) -> None:
             is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
-            if isinstance(output, bytes) or (output is None and (is_small or self._alone)):
+            if bad_records is not None:
+                steps = self._finish(order, outcome, output, bad_records)
+                self._driver.start(ThreadGroup.STORERS, steps)
+            elif isinstance(output, bytes) or (output is None and (is_small or self._alone)):
                 # No file and no other node is involved, so a thread would cost more than the work.
                 self._driver.finish(self._finish(order, outcome, output))
             else:
@@ -307,31 +341,55 @@ class Executor:
             wrote = partial(self._printed.add, order.attempt.job_id)
             local = local._replace(digests=self._outputs.digests)
             assignment = Assignment(order, local, ended, gave_back, wrote)
-            if self._cache is not None and (cache := _cache_work(order)) is not None:
-                job_id = order.attempt.job_id
-                uploads = entry_uploads.EntryUploads(self._cache, self._driver, job_id, cache)
+            with self._lock:
+                assignment.calls = self._state.call_links.get(order.attempt)
+            if (put := self._entry_storer(order)) is not None:
+                uploads = entry_uploads.EntryUploads(self._driver, put)
                 assignment.made_entry = uploads.add
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
+            assignment.made_entry = partial(take_file, assignment.made_entry)
             self._pool.submit(assignment)
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
-    def _finish(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[None]:
+    def _entry_storer(self, order: StartAttempt) -> Callable[[str, Path], object] | None:
+        """Return what stores the files that an attempt hands over while it runs, if it has any."""
+        work, store = order.work, self._cache
+        if not isinstance(work, MapWork):
+            return None
+        if work.calls is not None and self._journals is not None:
+            return partial(self._journals().put, order.attempt, work.calls)
+        if work.cache is None or store is None:
+            return None
+        owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
+        return partial(store.put, work.cache.split.key, owner=owner)
+
+    def _finish(
+        self,
+        order: StartAttempt,
+        outcome: Outcome,
+        output: OutputData,
+        bad_records: Path | None = None,
+    ) -> Steps[None]:
         """Store the output of an ended attempt, and report its end."""
         self._fetcher.forget(order.attempt)
         if not self._is_wanted(order):
-            if isinstance(output, Path):
-                output.unlink(missing_ok=True)
+            _delete_files(output, bad_records)
             return
         try:
             outcome = yield from self._outputs.put(order, outcome, output)
+            if bad_records is not None:
+                outcome = yield from self._outputs.put_bad_records(
+                    order.attempt, outcome, bad_records
+                )
         except Exception as error:  # a full disk or a defect: the master must learn of it
             if not isinstance(error, MapReduceError | OSError):
                 log.exception("the output of %s could not be kept", order.attempt)
             message = f"node {self._me.member.address} could not store a result: {error}"
             failure = Failure("ClusterError", message)
             outcome = Failed(failure, retry=True, is_local=isinstance(error, OSError))
+        _delete_files(bad_records)
         with self._lock:
             self._state.ended(order, outcome)
         self._totals.attempt_ended(order.attempt.phase, outcome)
@@ -345,5 +403,13 @@ class Executor:
         self._reporter.close()
 
 
-def _cache_work(order: StartAttempt) -> CacheWork | None:
-    return order.work.cache if isinstance(order.work, MapWork) else None
+def _delete_files(*outputs: OutputData) -> None:
+    for output in outputs:
+        if isinstance(output, Path):
+            output.unlink(missing_ok=True)
+
+
+def _reads_earlier_work(work: MapWork) -> bool:
+    if work.calls is not None:
+        return work.calls.is_repeat or bool(work.calls.limits.cache_key)
+    return work.cache is not None and bool(work.cache.split.ranges)

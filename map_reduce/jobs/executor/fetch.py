@@ -33,16 +33,18 @@ from map_reduce.messages import (
     SideInput,
     StartAttempt,
     get_split_block,
+    get_split_pieces,
     names,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalEntry, LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
+    from map_reduce.jobs.executor.call_journals import CallJournals
 
 log = LazyLogger(__name__)
 
@@ -81,6 +83,7 @@ class NodeInputFetcher:
         wanted: whether an attempt is still wanted.
         now_s: monotonic seconds.
         cache: for jobs that use one.
+        journals: returns those of calls, for jobs that have any.
         shuffles: whether to fetch map outputs too; otherwise the workers have them.
     """
 
@@ -95,9 +98,11 @@ class NodeInputFetcher:
         now_s: Callable[[], float],
         *,
         cache: CacheStore | None = None,
+        journals: Callable[[], CallJournals] | None = None,
         shuffles: bool = True,
     ) -> None:
         self._cache = cache
+        self._journals = journals
         self._shuffles = shuffles
         self._blocks = blocks
         self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
@@ -175,19 +180,39 @@ class NodeInputFetcher:
     def _fetch(self, order: StartAttempt) -> LocalInput:
         side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
         entries = tuple(self._fetch_entries(order))
-        return self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        local = self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        return self._with_journals(order, local)
 
-    def _fetch_entries(self, order: StartAttempt) -> Iterator[Path | None]:
-        """Yield a file for each entry of the cache that begins within the attempt's records."""
+    def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
+        """Add the outcomes of calls that earlier attempts and earlier runs have made."""
+        work, attempt = order.work, order.attempt
+        if not isinstance(work, MapWork) or work.calls is None or self._journals is None:
+            return local
+        journals, folder = self._journals(), self._make_folder(order)
+        if work.calls.is_repeat:
+            local = local._replace(journals=journals.fetch(attempt, work, folder))
+        if key := work.calls.limits.cache_key:
+            shared = self._job_folder(attempt.job_id) / f"calls-of-{attempt.stage}"
+            local = local._replace(cached_calls=journals.fetch_cached(key, shared))
+        return local
+
+    def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
+        """Yield each entry of the cache that begins within the attempt's records. Small ones stay
+        in memory, since making and deleting a file takes longer than their task."""
         work = order.work
         if not isinstance(work, MapWork) or work.cache is None:
             return
+        room_bytes = SMALL_BYTES_MAX
         for number, cached in enumerate(work.cache.split.ranges):
             if self._cache is None or cached.first < work.first:
                 yield None
+            elif cached.entry.size_bytes <= room_bytes:
+                room_bytes -= cached.entry.size_bytes
+                data = self._cache.read(cached.entry)
+                yield None if data is None else LocalEntry(None, data)
             else:
                 path = self._make_folder(order) / f"entry-{number}"
-                yield self._cache.fetch(cached.entry, path)
+                yield LocalEntry(path) if self._cache.fetch(cached.entry, path) else None
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""
@@ -216,6 +241,12 @@ class NodeInputFetcher:
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
+        if pieces := get_split_pieces(work.split):
+            path = self._make_folder(order) / "split"
+            with open(path, "wb") as file:
+                for piece in pieces:
+                    file.write(piece if isinstance(piece, bytes) else self._blocks.get(piece))
+            return LocalInput(functions, path)
         block = get_split_block(work.split)
         if block is not None:
             folder = self._make_folder(order)

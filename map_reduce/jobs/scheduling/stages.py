@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import accumulate, chain, compress
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -48,6 +49,12 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.jobs.scheduling import call_tasks
+else:  # only for stages with limits for calls
+    call_tasks = LazyModule("map_reduce.jobs.scheduling.call_tasks")
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
@@ -118,6 +125,7 @@ class StageSequence:
             tuple(accumulate(map(len, inputs))),
             tuple(self._side_inputs(stage)),
             earlier,
+            calls=stage.calls,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks
@@ -146,7 +154,11 @@ class StageSequence:
         if read.stage:
             has_origins = self._stages[read.stage - 1].keeps_origins
             parts = self._ends[read.stage - 1].parts
-            return parts_to_splits(parts, as_items=True, has_origins=has_origins)
+            splits = parts_to_splits(parts, as_items=True, has_origins=has_origins)
+            stage = self._current
+            if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
+                return tuple(call_tasks.join_splits(splits))
+            return splits
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
         return self._spec.splits[starts[read.source] : starts[read.source + 1]]
@@ -227,12 +239,29 @@ class StageSequence:
         )
         is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
         phase = "map" if is_between and ending is None else current.phase
+        if self._spec.plan is not None and self._spec.plan.is_hidden:
+            return self._as_ordinary_job(replace(total, phase=phase), stages)
         return replace(total, phase=phase, stages=stages)
+
+    def _as_ordinary_job(self, total: Progress, stages: tuple[StageProgress, ...]) -> Progress:
+        """Count a record as mapped when its call has ended, and not when it was read."""
+        reading, calling, _ = stages
+        is_done = calling.phase in ("done", "skipped")
+        return replace(
+            total,
+            records=reading.records if is_done else calling.records,
+            input_bytes_done=int(total.input_bytes_total * (1 if is_done else calling.fraction)),
+        )
 
     def figures(self, current: Figures) -> Figures:
         """Return the job's figures, from those of its current stage."""
         if not self._ends:
             return current
+        if (limits := self._current.calls) is not None and limits.cache_key:
+            needed, reused = self._stored_input.records, current.records_reused
+            if self._reused is not None:
+                needed = reused = self._reused.summary.records
+            current = replace(current, calls_needed=needed, calls_reused=reused)
         return stage_totals.add_figures(self._ends[-1].figures, current, self._stored_input)
 
     def obsolete_data(self, *, has_ended: bool = False) -> DeleteStageData | None:

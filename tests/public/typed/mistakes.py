@@ -22,8 +22,8 @@ def no_pairs(number: int, line: str) -> str:
     return line
 
 
-async def coroutine(number: int, line: str) -> list[tuple[str, int]]:
-    return [(line, 1)]
+async def coroutine(number: int, line: str) -> int:
+    return 1
 
 
 def join(word: str, texts: list[str]) -> str:

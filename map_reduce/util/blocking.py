@@ -1,0 +1,49 @@
+"""Waits for the results of ``async def`` functions in code that has no event loop of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+
+class BlockingCaller:
+    """Calls functions on one event loop, since the clients of services are bound to one."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function, and await its result if need be. An async generator gives a list."""
+        result = function(*arguments)
+        if not isinstance(result, Awaitable | AsyncIterator):
+            return result
+        self._loop = self._loop or asyncio.new_event_loop()
+        if not _has_running_loop():
+            return self._loop.run_until_complete(_finish(result))
+        with ThreadPoolExecutor(1) as other_thread:  # as in a notebook
+            return other_thread.submit(self._loop.run_until_complete, _finish(result)).result()
+
+    def close(self) -> None:
+        if self._loop is not None:
+            self._loop.close()
+
+
+def call_and_wait(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Make a single call as :class:`BlockingCaller` does."""
+    with closing(BlockingCaller()) as caller:
+        return caller.call(function, *arguments)
+
+
+def _has_running_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+async def _finish(result: Awaitable[Any] | AsyncIterator[Any]) -> Any:
+    return await result if isinstance(result, Awaitable) else [item async for item in result]

@@ -1,0 +1,80 @@
+"""With a cache, managed calls that have succeeded are not repeated, and nothing is stale."""
+
+import uuid
+
+import pytest
+
+from map_reduce import Cache, Options, reducers
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def options():
+    """Options under which no test finds the results of another."""
+    cache = Cache(values=uuid.uuid4().hex)
+    return lambda **others: Options(cache=cache, **others)
+
+
+def run(job):
+    return job.result(), job.report.cache
+
+
+def test_calls_are_reused_whatever_their_limits_and_the_other_steps_are(read, calls, options):
+    ask = calls.noting("ask")
+    read(range(5), options=options()).map(ask, concurrency=2).collect()
+    later = read(range(-1, 6), options=options()).filter(bool).map(ask, rate="1000/s", retry=2)
+    result, report = run(later.start())
+    assert result == [-1, 1, 2, 3, 4, 5]
+    assert report.startswith("reused 4 of 6 calls")
+    assert calls.count("ask") == 7
+
+
+def test_later_stages_see_the_calls_that_succeed_in_a_second_run(read, calls, options, tmp_path):
+    marker = tmp_path / "is-up"
+    ask = calls.noting("ask", lambda n: n if n != 2 or marker.exists() else 1 / 0)
+    skipping = options(on_bad_record="skip:1")
+    asked = read(range(4), options=skipping).map(ask, concurrency=2)
+    joined = read(range(50), options=skipping).join(asked, on=abs, how="semi")
+    steps = joined.count_by(lambda n: n % 2).sort()
+    assert steps.collect() == [(0, 1), (1, 2)]
+    marker.touch()
+    for reused in 3, 4:
+        result, report = run(steps.start())
+        assert result == [(0, 2), (1, 2)]
+        assert report.startswith(f"reused {reused} of 4 calls")
+    assert calls.count("ask") == 5
+
+
+def test_lambdas_under_a_version_do_not_share_results(read):
+    numbers = read([1, 2], options=Options(cache=Cache(version=uuid.uuid4().hex)))
+    steps = numbers.map(lambda n: n + 1, retry=2).map(lambda n: -n, retry=2)
+    assert steps.take(2) == steps.collect() == [-2, -3]
+
+
+def test_an_inserted_line_repeats_calls_only_if_map_uses_its_number(server, letters, options):
+    def count(map):
+        limited = options(concurrency=2)
+        return run(server.startup(letters, map, reducers.sum, name=map.__name__, options=limited))
+
+    def ignoring(_, line):
+        return [(line, 1)]
+
+    def numbering(number, line):
+        return [(line, number)]
+
+    count(ignoring)
+    count(numbering)
+    letters.write_text("a\nx\nb\nc\n")
+    assert count(ignoring) == (dict.fromkeys("axbc", 1), "reused 3 of 4 calls")
+    assert count(numbering) == ({"a": 0, "x": 1, "b": 2, "c": 3}, "reused 1 of 4 calls")
+
+
+def test_the_report_says_that_the_function_has_changed(server, options):
+    for factor in 1, 2:
+        job = server.startup(
+            [1], lambda _, n, by=factor: [(n, by)], reducers.sum, options=options(retry=2)
+        )
+        result, report = run(job)
+    assert result == {1: 2}
+    assert report.startswith("reused 0 of 1 call. map differs from its last run: ")
