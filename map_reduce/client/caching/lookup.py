@@ -14,7 +14,7 @@ from map_reduce.client.caching.feeds import (
     is_complete,
 )
 from map_reduce.client.caching.last_run import FeedRun, load_last_run, save_run
-from map_reduce.client.caching.summary import History, summarize_reuse
+from map_reduce.client.caching.summary import FeedHistory, summarize_reuse
 from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
 from map_reduce.messages.entry_names import OutputName
@@ -37,7 +37,7 @@ class FoundFeed(NamedTuple):
     obstacles: Mapping[str, str]
 
     def summary(self, *, is_forecast: bool = False) -> str:
-        history = History(self.run, self.last_run, self.obstacles)
+        history = FeedHistory(self.run, self.last_run, self.obstacles)
         text = summarize_reuse(self.feed, self.cached.splits, history, is_forecast=is_forecast)
         return f"{self.feed.name}: {text}" if self.feed.name else text
 

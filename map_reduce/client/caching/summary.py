@@ -14,7 +14,7 @@ from map_reduce.messages import CachedSplit, count_split_records
 UNFINISHED = "not finished earlier, or no longer cached"
 
 
-class History(NamedTuple):
+class FeedHistory(NamedTuple):
     """A feed now and in its last run, and by the keys of splits why their entries do not suit."""
 
     run: FeedRun
@@ -41,7 +41,7 @@ class _Reuse(NamedTuple):
 def summarize_reuse(
     feed: CachedFeed,
     splits: Sequence[CachedSplit | None],
-    history: History,
+    history: FeedHistory,
     *,
     is_forecast: bool = False,
 ) -> str:
@@ -77,7 +77,7 @@ def summarize_reuse(
 
 
 def _count_files(
-    feed: CachedFeed, splits: Sequence[CachedSplit | None], history: History
+    feed: CachedFeed, splits: Sequence[CachedSplit | None], history: FeedHistory
 ) -> _Reuse:
     of_file: defaultdict[str, list[CachedSplit]] = defaultdict(list)
     reasons: Counter[str] = Counter()
@@ -98,7 +98,7 @@ def _count_files(
 
 
 def _count_items(
-    feed: CachedFeed, splits: Sequence[CachedSplit | None], history: History
+    feed: CachedFeed, splits: Sequence[CachedSplit | None], history: FeedHistory
 ) -> _Reuse:
     known = set() if history.last is None else set(history.last.files.get(b"", ()))
     reasons: Counter[str] = Counter()
@@ -115,7 +115,7 @@ def _count_items(
     return _Reuse("item", reused, +reasons)
 
 
-def _reason(name: bytes, history: History) -> str:
+def _reason(name: bytes, history: FeedHistory) -> str:
     """Say why a file is not in the cache as a whole."""
     run, last, _ = history
     if last is None or name not in last.files:
