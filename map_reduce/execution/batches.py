@@ -65,7 +65,10 @@ KEY_UNIT = "key"
 
 
 class MapArguments(NamedTuple):
-    """A record of an ordinary job, stored for a stage that calls map. People see only its value."""
+    """A record of an ordinary job, stored for a stage that calls map. People see only its value.
+
+    The key is None if map ignores it, and it follows from the record's origin.
+    """
 
     key: Any
     value: Any

@@ -8,6 +8,8 @@ import pytest
 from map_reduce import Options, Retry, maps, origin
 from map_reduce.errors import ConfigError, FunctionError, MapError
 
+pytestmark = pytest.mark.long
+
 
 async def double(number):
     await asyncio.sleep(0)
@@ -111,8 +113,9 @@ def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
         asyncio.run(as_in_a_notebook())
 
 
-def test_a_bad_record_before_the_batches_does_not_make_them_smaller(read):
-    numbers = read(["1", "x", "2", "3"], options=Options(on_bad_record="skip:1")).map(int)
+def test_a_bad_record_before_the_batches_does_not_make_them_smaller(read, tmp_path):
+    (path := tmp_path / "numbers.txt").write_text("1\nx\n2\n3\n")
+    numbers = read(path, options=Options(on_bad_record="skip:1")).map(int)
     assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
 
 

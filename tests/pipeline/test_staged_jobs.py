@@ -8,6 +8,8 @@ from map_reduce import JobHandle, Options, origin, reducers
 from map_reduce.errors import BadKeyError, BadPairError, FunctionError, MapError, ReduceError
 from map_reduce.testing import sequential, simulate
 
+pytestmark = pytest.mark.long
+
 LIMITED = Options(concurrency=4)
 LINES = ["b a", "", "c a b", "a"]
 
@@ -105,6 +107,13 @@ def test_bad_records_are_left_out_and_can_be_replayed(server):
     ]
     with pytest.raises(ValueError, match="'two'"):
         job.replay()
+
+
+def test_bad_records_have_their_own_keys_and_values(server):
+    options = Options(on_bad_record="skip:50%", retry=1)
+    job = server.startup(["1", "x"], lambda _, text: [(0, int(text))], total, options=options)
+    assert job.result() == {0: 1}
+    assert [(bad.key, bad.record) for bad in job.bad_records()] == [(1, "x")]
 
 
 def test_a_failed_reduce_can_be_replayed(server):

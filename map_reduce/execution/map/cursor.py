@@ -135,7 +135,14 @@ class SplitCursor:
     def task_input(self) -> TaskInput:
         """Return the current record, with its true key."""
         batch, index = self.batch, self._index()
-        return TaskInput(record_key(self._split, batch, index), batch.values[index], self.origin())
+        key, value = record_key(self._split, batch, index), batch.values[index]
+        if type(value) is MapArguments:
+            if value.key is not None or batch.unit == KEY_UNIT:
+                key = value.key
+            elif batch.path and not batch.unit:  # the key of a whole file is its path
+                key = batch.path
+            value = value.value
+        return TaskInput(key, value, self.origin())
 
     def locate(self) -> RecordPlace:
         """Return the place of the current record."""
@@ -177,10 +184,9 @@ class SplitCursor:
             return failure
         index, name = self._index(), self.name()
         value = batch.values[index]
-        if type(value) is MapArguments:
-            call, value = (value.key, value.value), value.value
-        elif step is None:
-            call = record_key(self._split, batch, index), value
+        if step is None:
+            key, value, _ = self.task_input()
+            call = key, value
         record = format_value(value)
         place = self._describe_place(batch, index, step)
         failure.where = f"in {function}, at {place}: {record}{failure.where}"

@@ -262,7 +262,12 @@ class StageSequence:
             if self._reused is not None:
                 needed = reused = self._reused.summary.records
             current = replace(current, calls_needed=needed, calls_reused=reused)
-        return stage_totals.add_figures(self._ends[-1].figures, current, self._stored_input)
+        earlier = self._ends[-1].figures
+        total = stage_totals.add_figures(earlier, current, self._stored_input)
+        if self._spec.plan is not None and self._spec.plan.is_hidden:
+            calling = earlier if limits is None else current
+            return replace(total, split_bytes=earlier.split_bytes, map_s=calling.map_s)
+        return total
 
     def obsolete_data(self, *, has_ended: bool = False) -> DeleteStageData | None:
         """Return the message that deletes all data that no remaining stage reads, if there is any.

@@ -41,7 +41,7 @@ class JobProgram(StagedFunctions):
 
     Args:
         reducing: the job's reduce, combine, sort, sort_values and save_as.
-        passes_keys: if not, map ignores its first argument and gets 0. So the cache finds the
+        passes_keys: if not, map ignores its first argument and gets None. So the cache finds the
             result for a line that has moved.
         records_max: how many records of each split are mapped; None: all.
     """
@@ -102,7 +102,7 @@ class _StoringMap(PerTask):
                 return []
             path, unit, number = self._task.locate()
             place = path, KEY_UNIT if self._task.is_keyed and not path else unit, number
-            return [(place, MapArguments(key if self._passes_keys else 0, value))]
+            return [(place, MapArguments(key if self._passes_keys else None, value))]
 
         return TaskFunction(store, no_final_pairs)
 
