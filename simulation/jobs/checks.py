@@ -177,6 +177,8 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
         return
     if ledger.maps_total * scheduler.nodes.slots_total >= scheduler.sources_per_event_max:
         return
+    if scheduler.calls is not None and scheduler.calls.shares.is_limited:
+        return  # tasks also wait for shares of the limits
     for node in scheduler.nodes.awake():
         if node.queued < 0:
             for task in queue:

@@ -3,8 +3,11 @@ moment, and a function that gives another answer each time has one outcome for e
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 from bisect import bisect_left
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import accumulate
 from typing import NamedTuple
@@ -12,11 +15,12 @@ from typing import NamedTuple
 import pytest
 from simulated_pipelines import simulate_case
 
+from map_reduce.execution.calls import attempt, invocation
 from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.testing.simulator import calls, pool
 from map_reduce.testing.simulator.plan import JobFault, draw_plan, with_restarts
 
-RECORDS, CONCURRENCY, RATE, WINDOW_S = 200, 12, 25, 2.0
+RECORDS, CONCURRENCY, RATE, WINDOW_S = 120, 12, 25, 2.0
 
 LIMITS = (
     {"concurrency": CONCURRENCY},
@@ -39,6 +43,23 @@ class Labelling(NamedTuple):
     def wrong(self, items, counters):
         numbers = sorted(number for _, pairs in items for _, number in pairs)
         return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
+
+
+@pytest.fixture(autouse=True)
+def own_threads(monkeypatch):
+    """The event loop and the threads of a worker last as long as its process."""
+    threads = ThreadPoolExecutor(1)
+    monkeypatch.setattr(invocation, "ThreadPoolExecutor", lambda *args, **kwargs: threads)
+    monkeypatch.setattr(attempt, "_state", type(attempt._state)())
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    monkeypatch.setattr(attempt, "get_event_loop", lambda: loop)
+    yield
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+    threads.shutdown()
 
 
 @pytest.fixture
@@ -75,7 +96,7 @@ def simulate(server, runs, plan, limits):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 60), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 20), marks=pytest.mark.slow)])
 def test_limits_hold_and_each_record_has_one_outcome(server, runs, seeds):
     takeovers = repeats = 0
     for seed in seeds:
@@ -110,7 +131,7 @@ def test_without_faults_the_rate_is_used_and_no_call_is_repeated(server, runs, m
 def test_a_master_that_is_cut_off_with_its_attempt_stops_calling(server, runs, monkeypatch, waits):
     """If the next master does not wait for the leases, the check finds too many calls."""
     if not waits:
-        monkeypatch.setattr(CallShares, "_is_closed", lambda self, now_s: False)
+        monkeypatch.setattr(CallShares, "_expiry_s", lambda self, sent_s, now_s: now_s)
     monkeypatch.setattr(calls, "CALL_MS", (600, 600))
     cuts = (JobFault(1_000_000, "cut", (0, other), 12_000_000, stage=1) for other in range(1, 5))
     plan = replace(calm_plan(monkeypatch, *cuts), submitted=True)

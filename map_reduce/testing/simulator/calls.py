@@ -24,18 +24,20 @@ def make_calls(
     draws: RandomStream,
     now_s: Callable[[], float],
     is_wanted: Callable[[], bool],
+    last_calls_s: list[float | None],
 ) -> VirtualProcess[None]:
     """Make one call for each record of the attempt, as its allowances permit. Their times are
-    added to ``run.calls``."""
+    added to ``run.calls``. ``last_calls_s`` has the time of the last call of each idle worker."""
     link.connect(lambda: None)
     latest = link.take()
     assert latest is not None
-    first_s, last_s = now_s() + latest[0].delay_s, None
+    first_s, last_s = now_s() + latest[0].delay_s, last_calls_s.pop() if last_calls_s else None
     while is_wanted():
         allowance, arrived_s = latest = link.take() or latest
         in_flight = sum(ended_s > now_s() for _, ended_s in run.calls)
         left = len(run.records) - len(run.calls)
         if not (left or in_flight):
+            last_calls_s.append(last_s)
             return
         while left and in_flight < allowance.calls and allowance.rate_per_s:
             due_s = first_s if last_s is None else last_s + 1 / allowance.rate_per_s

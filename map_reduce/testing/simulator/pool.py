@@ -44,6 +44,7 @@ class SimulatedPool:
         self._draws = draws
         self._waiting: list[Assignment] = []
         self._running: dict[AttemptId, SimulatedAttempt] = {}
+        self._last_calls_s: list[float | None] = []
 
     def submit(self, task: Assignment) -> None:
         self._waiting.append(task)
@@ -91,6 +92,7 @@ class SimulatedPool:
                 self._draws,
                 self._cluster.world.now_s,
                 lambda: self._running.get(run.attempt) is run,
+                self._last_calls_s,
             )
             order = _without_waits(order)
         outcome = self._cluster.work.outcome(order, self._node.number)
