@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import threading
+import traceback
 from urllib.error import HTTPError
 
 import pytest
@@ -89,7 +90,9 @@ def test_retries_do_not_multiply_with_attempts_and_the_error_names_its_line(
     (path := tmp_path / "numbers.txt").write_text("".join(f"{number}\n" for number in range(40)))
     with pytest.raises(MapError, match=r"(?s)HTTP Error 503.*line 17 of .*numbers.txt") as caught:
         server.read(path).map(int).map(client_of(service), concurrency=8, retry=QUICK).collect()
-    assert isinstance(caught.value.__cause__, HTTPError)
+    assert isinstance(caught.value, HTTPError)
+    assert caught.value.code == 503
+    assert "HTTP Error 503" in "".join(traceback.format_exception(caught.value))
     assert service.calls[17] == QUICK.attempts
     assert all(count == 1 for number, count in service.calls.items() if number != 17)
 
@@ -111,10 +114,9 @@ def test_origins_counters_and_prints_belong_to_their_records(server, service):
     assert job.counters == {"calls": len(good)}
     assert [bad.record for bad in job.skipped] == ["7", "14", "21", "28", "35"]
     assert set(service.calls.values()) == {1}
-    for task in {(line.task, line.first) for line in job.logs()}:
-        texts = [line.text for line in job.logs() if (line.task, line.first) == task]
-        numbers = sorted({int(text.split()[1]) for text in texts})
-        assert texts == [f"{when} {number}" for number in numbers for when in ("before", "after")]
+    texts = [line.text for line in job.logs()]
+    assert sorted(int(text.split()[1]) for text in texts[::2]) == list(range(1, 41))
+    assert texts[1::2] == [text.replace("before", "after") for text in texts[::2]]
 
 
 @pytest.mark.parametrize("client", [client_of, async_client_of])

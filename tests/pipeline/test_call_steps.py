@@ -1,0 +1,129 @@
+"""Steps with a concurrency, a rate, retries or ``async def``."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from map_reduce import Options, Retry, maps, origin
+from map_reduce.errors import ConfigError, FunctionError, MapError
+
+
+async def double(number):
+    await asyncio.sleep(0)
+    return 2 * number
+
+
+async def parse(text):
+    return int(text)
+
+
+def test_each_kind_of_step_gives_what_it_gives_on_a_list(read):
+    async def is_small(number):
+        return number < 8
+
+    async def twice(number):
+        yield number
+        yield number
+
+    async def sizes(batch):
+        return [(number, len(batch)) for number in batch]
+
+    steps = read(range(9)).map(double).filter(is_small).flat_map(twice).map_batches(sizes, size=8)
+    assert steps.collect() == [(number, 8) for number in (0, 0, 2, 2, 4, 4, 6, 6)]
+
+
+def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
+    ask = calls.noting("ask")
+    steps = read([1]).map(ask, concurrency=5, rate="600/min").map_batches(ask, 4, retry=2)
+    text = steps.explain()
+    assert (
+        "read stage 1\n    map(noted), with at most 5 calls in flight and 10 calls a second\n"
+        in text
+    )
+    assert "read stage 2\n    batches of 4\n" in text
+    assert "read stage 3\n    map_batches(noted), with at most 2 calls for an item\n" in text
+    assert "map(noted)" in repr(steps)
+    assert calls.count("ask") == 0
+
+
+@pytest.mark.parametrize(
+    ("finish", "expected"),
+    [
+        (lambda asked, read: asked.concat(asked).count(), 12),
+        (lambda asked, read: asked.sort(reverse=True).collect(), [5, 4, 3, 2, 1, 0]),
+        (lambda asked, read: asked.top(2), [5, 4]),
+        (lambda asked, read: asked.join(read([3]), on=abs).collect(), [(3, 3)]),
+        (lambda asked, read: asked.concat(asked).take(8), [0, 1, 2, 3, 4, 5, 0, 1]),
+    ],
+    ids=["branches", "sort", "top", "join", "first items of branches"],
+)
+def test_each_item_is_called_once(read, calls, finish, expected):
+    asked = read(range(6)).map(calls.noting("ask"), concurrency=3)
+    assert finish(asked, read) == expected
+    assert calls.count("ask") == 6
+
+
+def test_take_calls_only_the_items_that_it_returns(read, calls):
+    first, second = calls.noting("first"), calls.noting("second")
+    steps = read(itertools.count()).map(first, concurrency=50).map(str).map(second, retry=2)
+    assert steps.take(3) == ["0", "1", "2"]
+    assert (calls.count("first"), calls.count("second")) == (3, 3)
+
+
+def test_take_after_a_sort_calls_only_the_first_items(read, calls):
+    steps = read(range(500)).sort(reverse=True).map(calls.noting("ask"), concurrency=50)
+    assert steps.take(2) == [499, 498]
+    assert calls.count("ask") == 2
+
+
+def test_take_calls_more_items_while_a_filter_drops_them(read, calls):
+    asked = read(range(5000)).map(calls.noting("ask"), concurrency=50)
+    assert asked.filter(lambda number: number % 5 == 4).take(3) == [4, 9, 14]
+    assert calls.count("ask") < 30
+
+
+def test_take_calls_one_batch(read, calls):
+    large = [str(number) * 50_000 for number in range(9)]
+    steps = read(large).map_batches(calls.noting("ask"), size=4, concurrency=5)
+    assert steps.take(3) == large[:3]
+    assert calls.count("ask") == 1
+
+
+def test_origins_are_those_of_the_input(read, letters):
+    steps = read(letters).filter(lambda line: line != "a").map(lambda _: origin(), concurrency=2)
+    assert steps.collect() == steps.take(5) == [(str(letters), 1), (str(letters), 2)]
+
+
+def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
+    path = tmp_path / "numbers.txt"
+    path.write_text("1\ntwo\n")
+    job = read(path).map(parse).start()
+    with pytest.raises(MapError, match=r"step 1, map\(parse\) at .*, at line 1 of .*numbers\.txt"):
+        job.result()
+    with pytest.raises(ValueError, match="'two'"):
+        job.replay()
+
+    async def as_in_a_notebook():
+        job.replay()
+
+    with pytest.raises(ValueError, match="'two'"):
+        asyncio.run(as_in_a_notebook())
+
+
+def test_a_bad_record_before_the_batches_does_not_make_them_smaller(read):
+    numbers = read(["1", "x", "2", "3"], options=Options(on_bad_record="skip:1")).map(int)
+    assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
+
+
+def test_wrong_limits_are_refused_where_they_are_written(read):
+    items = read([1])
+    for write, kind, message in [
+        (lambda: items.map(str, concurrency=0), ConfigError, "at least 1"),
+        (lambda: items.filter(str, rate=10), ConfigError, "600/min"),
+        (lambda: items.flat_map(maps.words, retry=Retry()), ConfigError, "ready-made"),
+        (lambda: items.reduce_by_key(double), FunctionError, "only map, flat_map"),
+        (lambda: read([1], options=Options(rate="1/s")), ConfigError, r"map\(function, rate='1/s'"),
+    ]:
+        with pytest.raises(kind, match=message):
+            write()
