@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from map_reduce.job import Cache, Job, Options, Skip
     from map_reduce.pipeline.collection import Pipeline
     from map_reduce.pipeline.handle import PipelineHandle
+    from map_reduce.workers.per_worker import per_worker
 
 __all__ = [
     "Cache",
@@ -57,6 +58,7 @@ __all__ = [
     "counter",
     "maps",
     "origin",
+    "per_worker",
     "reducers",
 ]
 
@@ -68,6 +70,7 @@ _HOMES = {
     "job": ("Cache", "Job", "Options", "Skip"),
     "pipeline.collection": ("Pipeline",),
     "pipeline.handle": ("PipelineHandle",),
+    "workers.per_worker": ("per_worker",),
 }
 """The modules of names that are not in :mod:`map_reduce.files`."""
 

@@ -28,6 +28,7 @@ ReduceFunction = Callable[[Any, list[Any]], Any]
 
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 7 * 86400.0
 MEMORY_MB_MIN, MEMORY_MB_MAX = 128, 1 << 20
+PER_NODE_MAX = 1024
 TTL_S_MAX = 365 * 86400.0
 PRIORITY_MIN, PRIORITY_MAX = 0.01, 100.0
 
@@ -129,6 +130,10 @@ class Options(msgspec.Struct, frozen=True):
             :meth:`JobHandle.explain` shows it.
         cache: True or a :class:`Cache`: store the outputs of ``map``, and map only what earlier
             runs have not (``docs/cache.md``).
+        workers_per_node: the job has at most this many worker processes on each node, for example
+            because each holds a large model (``docs/models.md``).
+        gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
+            on nodes that have them.
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -142,6 +147,8 @@ class Options(msgspec.Struct, frozen=True):
     result_ttl_s: float | None = None
     profile: bool = False
     cache: bool | Cache = False
+    workers_per_node: int | None = None
+    gpus_per_worker: int = 0
 
     def __post_init__(self) -> None:
         if not isinstance(self.on_bad_record, str | Skip):
@@ -176,6 +183,15 @@ class Options(msgspec.Struct, frozen=True):
             raise ConfigError(
                 f"result_ttl_s is {ttl_s!r}; it is a number of seconds, at least 1 and at most "
                 f"{TTL_S_MAX:g}"
+            )
+        workers, gpus = self.workers_per_node, self.gpus_per_worker
+        if workers is not None and not (type(workers) is int and 1 <= workers <= PER_NODE_MAX):
+            raise ConfigError(
+                f"workers_per_node is {workers!r}; it is a whole number from 1 to {PER_NODE_MAX}"
+            )
+        if not (type(gpus) is int and 0 <= gpus <= PER_NODE_MAX):
+            raise ConfigError(
+                f"gpus_per_worker is {gpus!r}; it is a whole number from 0 to {PER_NODE_MAX}"
             )
         if type(self.profile) is not bool:
             raise ConfigError(f"profile is {self.profile!r}; it can be True or False")

@@ -53,6 +53,8 @@ def run_job(options: argparse.Namespace) -> int:
         on_bad_record=options.on_bad_record,
         timeout_s=options.task_timeout,
         memory_mb_max=options.memory,
+        workers_per_node=options.workers_per_node,
+        gpus_per_worker=options.gpus_per_worker or 0,
         backups=False if options.no_backups else None,
         profile=options.profile,
         cache=cache or False,

@@ -21,6 +21,7 @@ from map_reduce.errors import (
     UserCodeError,
     WorkerDiedError,
 )
+from map_reduce.job import Options
 from map_reduce.messages import (
     HOLD_S_MAX,
     CheckFunctions,
@@ -57,7 +58,10 @@ WORKERS_DIED_MAX = 2
 class FunctionCheck:
     """Runs the checks of one job's functions."""
 
-    def __init__(self, access: Session, job_id: str, functions: Functions) -> None:
+    def __init__(
+        self, access: Session, job_id: str, functions: Functions, options: Options
+    ) -> None:
+        self._options = options
         self._access = access
         self._job_id = job_id
         self._functions = functions
@@ -71,6 +75,8 @@ class FunctionCheck:
             FunctionError: the functions do not unpickle.
         """
         sampled, problem = None, "it takes too long"
+        if self._options.gpus_per_worker:
+            problem = "samples get no GPUs"
         try:
             sampled = self.run(SampleWork(sample, ranges))
         except (BadKeyError, FunctionError):
@@ -91,11 +97,14 @@ class FunctionCheck:
 
         This finds errors early, and the key ranges for sorting. The job does not depend on it: if
         no node has answered after ``CHECK_S_MAX``, the result is None, and the job is submitted.
+        A job that needs GPUs is not checked: its code must run only in workers that have them.
 
         Raises:
             UserCodeError: the error that the node has found.
             WorkerDiedError: two worker processes died; a single one could have another reason.
         """
+        if self._options.gpus_per_worker:
+            return None
         deadline_s = time.monotonic() + CHECK_S_MAX
         pause, pause_s = threading.Event(), CHECK_RETRY_S
         workers_died = 0
@@ -121,7 +130,9 @@ class FunctionCheck:
         self, member: Member, sample: SampleWork | None, deadline_s: float
     ) -> Sampled | None:
         check_id = names.check(self._job_id, next(self._numbers))
-        message = CheckFunctions(check_id, self._functions, sample)
+        message = CheckFunctions(
+            check_id, self._functions, sample, self._options.workers_per_node or 0
+        )
         self._access.peers.request(member.address, message, Done)
         with self._access.hearing(check_id) as waiter:
             verdict = self._await_verdict(member, check_id, waiter, deadline_s)

@@ -46,6 +46,7 @@ from map_reduce.client.inputs.splitter import (
 from map_reduce.counters import PerTask
 from map_reduce.errors import (
     ClusterError,
+    ConfigError,
     InputError,
 )
 from map_reduce.job import Job, Options
@@ -135,6 +136,11 @@ def submit(
         ClusterError: the cluster does not answer, or did not take the job.
     """
     access.check_usable()
+    if access.uses_engine and (job.options.workers_per_node or job.options.gpus_per_worker):
+        raise ConfigError(
+            "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
+            "by itself. Limit the engine's own workers, or run the job on a ring"
+        )
     lookup = None if job.options.caching is None else cached_jobs.open_lookup(access, job)
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled
@@ -142,7 +148,7 @@ def submit(
     submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}, chained))
     with submission.undone_on_failure():
         functions = submission.ship_functions()
-        check = FunctionCheck(access, submission.job_id, functions)
+        check = FunctionCheck(access, submission.job_id, functions, job.options)
         if stages is None:
             numbered = needs_line_numbers(job, without_buffers(submission.pickled))
         else:
@@ -433,4 +439,6 @@ def _task_rules(options: Options) -> TaskRules:
         priority=float(options.priority),
         result_ttl_s=float(options.result_ttl_s or 0.0),
         profile=options.profile,
+        workers_per_node=options.workers_per_node or 0,
+        gpus_per_worker=options.gpus_per_worker,
     )

@@ -181,7 +181,7 @@ class AttemptHost:
             starting = start_workers_early(
                 platform.node() or "a worker", cluster, config, alone=True
             )
-            self._workers[seed] = open_pool(starting, config)
+            self._workers[seed] = open_pool(starting, config, sees_jobs_end=False)
         return self._workers[seed]
 
     def _end_when_idle(self) -> None:

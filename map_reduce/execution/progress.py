@@ -131,7 +131,8 @@ class ProgressTracker:
         batch = self._batch
         if batch.since_s is None or self._has_proposed_split:
             return None
-        started, spent_s = batch.position() + 1, now_s - batch.since_s
+        started = batch.position() + 1
+        spent_s = now_s - max(batch.since_s, self.window.paused_until_s)
         if not started or spent_s < FIRST_CHECK_S:
             return None
         left_s = spent_s / started * (batch.length - started + self.partitions_left)

@@ -121,6 +121,7 @@ class RecordWindow:
         self._last = last
         self._patience_s = patience_s
         self._size_bytes = size_bytes
+        self.paused_until_s = -math.inf  # the end of the last pause; infinite during one
         self._lock = threading.Lock()
         self._created_s = time.monotonic()
         self._first_bytes = 0  # of the split, before the first record
@@ -225,7 +226,7 @@ class RecordWindow:
     def paused(self) -> Iterator[None]:
         """Inside the ``with`` block, time counts for no record, and nothing is given back."""
         with self._lock:
-            was_mapping = self._since_s is not None
+            was_mapping, self.paused_until_s = self._since_s is not None, math.inf
             if self._since_s is not None:
                 self._spent_s += time.monotonic() - self._since_s
                 self._since_s = None
@@ -233,6 +234,7 @@ class RecordWindow:
             yield
         finally:
             with self._lock:
+                self.paused_until_s = time.monotonic()
                 if was_mapping:
                     self._since_s = time.monotonic()
                     self._last_check = -1, 0.0

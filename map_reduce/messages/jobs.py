@@ -97,6 +97,8 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     priority: Priority = 1.0
     result_ttl_s: Seconds = 0.0
     profile: bool = False
+    workers_per_node: Count = 0  # 0: no limit
+    gpus_per_worker: Count = 0
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

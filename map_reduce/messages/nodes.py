@@ -2,7 +2,7 @@
 
 import msgspec
 
-from map_reduce.messages.base import ClientRequest, NodeRequest, Response, Seconds
+from map_reduce.messages.base import ClientRequest, Count, NodeRequest, Response, Seconds
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import Figures, Progress
 from map_reduce.messages.work import Failure, Functions, Sampled, SampleWork
@@ -44,6 +44,7 @@ class CheckFunctions(ClientRequest, frozen=True):
     check_id: str
     functions: Functions
     sample: SampleWork | None = None
+    workers_per_node: Count = 0  # of the job, whose first task can take over the process
 
 
 class GetCheck(ClientRequest, frozen=True):
@@ -99,6 +100,7 @@ class NodeStatus(Response, frozen=True):
     problems: tuple[HealthProblem, ...] = ()
     up_s: float = 0.0  # since it was started
     nodes_known: int = 0  # to how many nodes its masters can give tasks, itself included
+    gpus: int = 0
 
 
 class AcceptNodes(NodeRequest, frozen=True):

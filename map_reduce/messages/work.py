@@ -281,6 +281,8 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     priority: Priority = 1.0
     profile: bool = False
     side_inputs: tuple[SideInput, ...] = ()
+    workers_per_node: Count = 0  # 0: no limit
+    gpus_per_worker: Count = 0
 
 
 class Counts(msgspec.Struct, frozen=True, array_like=True):

@@ -8,7 +8,7 @@ import os
 import sys
 import types
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 
@@ -25,6 +25,10 @@ class ProcessState:
 
     def __init__(self) -> None:
         self.is_worker = False
+        self.tell_node: Callable[[Any], None] = lambda message: None
+        """Sends a frame to the node, if this is a worker."""
+        self.holds_values = False
+        """Whether a ``per_worker`` function was called here."""
         self.main = types.ModuleType("__main__")
         """The module in which a worker has the objects that the script defines."""
         self.filled: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -19,6 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTER_S, SILENT_AFTER_S
 from map_reduce.util import machine
+from map_reduce.util.machine import find_gpus
 
 REQUEST_TIMEOUT = 0.5
 """Longest time of a control request in seconds (``MR_REQUEST_TIMEOUT``)."""
@@ -336,10 +337,22 @@ class NodeConfig(_Settings):
         1 << 30,
         "MiB that the cache can take in the cache folder, or on a node of a ring",
     )
+    gpus: str = _setting(
+        "",
+        "GPUS",
+        description="GPUs for workers, such as 0,1, or none; unset: those of CUDA_VISIBLE_DEVICES, "
+        "or else all",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
         parse_metrics_address(self.metrics_address)
+        listed = self.gpus.replace(",", " ").split()
+        if listed and listed != ["none"] and len(find_gpus(self.gpus)) != len(listed):
+            raise ConfigError(
+                f"gpus (MR_GPUS) is {self.gpus!r}; list each GPU once, by its number or UUID, as "
+                "in 0,1; or write none"
+            )
         if 0 < self.worker_memory_mb_max < WORKER_MEMORY_MB_MIN:
             raise ConfigError(
                 f"worker_memory_mb_max (MR_WORKER_MEMORY_MB_MAX) is {self.worker_memory_mb_max}; "

@@ -116,6 +116,7 @@ from map_reduce.transport.deadlines import LoadAllowance
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import LoopTask, PeriodicThread
 from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
@@ -239,8 +240,9 @@ class Node:
             from map_reduce.server.clustered import build_ring
 
             self._ring = build_ring(self.peers, self._clock, cluster)
+        self._gpus = len(find_gpus(config.gpus))
         self._directory = NodeDirectory(
-            self.peers, self._ring.members, config.slots, self._nodes_changed
+            self.peers, self._ring.members, config.slots, self._nodes_changed, self._gpus
         )
 
     def _build_storage(self, alone: bool) -> None:
@@ -600,6 +602,7 @@ class Node:
             member=self.peers.member,
             pid=os.getpid(),
             slots=self.config.slots if self._remote_workers is None else self._remote_workers.slots,
+            gpus=self._gpus,
             slots_busy=len(self._pool.running()),
             blocks=blocks,
             block_bytes=block_bytes,

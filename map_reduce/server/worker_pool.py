@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.util.data_folder import make_private
+from map_reduce.util.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
 from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
 from map_reduce.workers.launch import LaunchSettings
@@ -87,12 +88,20 @@ def start_workers_early(
     return StartingWorkers(scratch, spawner)
 
 
-def open_pool(starting: StartingWorkers, config: NodeConfig) -> NodeWorkers:
-    """Open the pool, which later closes the spawner."""
+def open_pool(
+    starting: StartingWorkers, config: NodeConfig, *, sees_jobs_end: bool = True
+) -> NodeWorkers:
+    """Open the pool, which later closes the spawner. If it is not told when jobs end, no process
+    waits long for its job."""
+    from map_reduce.workers.pool import idle  # late: for a quick start
     from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: for a quick start
 
     pool = ProcessWorkerPool(
-        config.slots, starting.spawner, tasks_per_worker_max=config.tasks_per_worker_max
+        config.slots,
+        starting.spawner,
+        tasks_per_worker_max=config.tasks_per_worker_max,
+        gpus=find_gpus(config.gpus),
+        holding_idle_s_max=idle.HOLDING_IDLE_S_MAX if sees_jobs_end else idle.IDLE_S_MAX,
     )
     return NodeWorkers(starting.scratch, pool)
 

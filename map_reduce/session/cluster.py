@@ -122,6 +122,11 @@ class Session:
         self._closed = False
 
     @property
+    def uses_engine(self) -> bool:
+        """Whether tasks run on the workers of an engine, such as Dask."""
+        return bool(self._remote)
+
+    @property
     def is_private(self) -> bool:
         """Whether jobs run only on this machine, in processes of this user."""
         is_foreign = self._remote or (self._node is not None and self._node.config.worker_user)

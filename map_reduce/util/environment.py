@@ -16,7 +16,7 @@ import functools
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 PACKAGE_FOLDER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 """The folder of this library, with a separator at its end."""
@@ -42,6 +42,18 @@ SECRET_NAME_PARTS = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
 """Each match has one of these. Most names have none; then no script waits for the pattern."""
 
 _PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
+
+THREAD_VARIABLES = (
+    *("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS"),
+    *("NUMEXPR_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"),
+)
+"""Limit the threads of numeric libraries. Most fall back on the first if their own is not set."""
+
+_share: dict[str, str] = {}
+"""The variables that describe this worker's share of its node."""
+
+_added: list[str] = []
+"""Those of THREAD_VARIABLES that the user has not set."""
 
 
 def import_path() -> list[str]:
@@ -86,6 +98,7 @@ def collect_variables(whole: bool) -> Mapping[str, str | None]:
 
 def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
     """Apply the received variables to this process's environment."""
+    _remove_thread_limits()
     if whole:
         for name in os.environ.keys() - variables.keys():
             del os.environ[name]
@@ -94,7 +107,37 @@ def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
             os.environ.pop(name, None)
         elif os.environ.get(name) != value:
             os.environ[name] = value
+    _apply_share()
     time.tzset()
+
+
+def set_worker_share(threads: int, gpus: Sequence[str] = ()) -> None:
+    """Limit this process to these GPUs, and to so many threads unless the user has set a number.
+    The limits outlast :func:`set_variables`. 0 and () are no limits."""
+    _remove_thread_limits()
+    _share.clear()
+    if threads:
+        _share.update(dict.fromkeys(THREAD_VARIABLES, str(threads)))
+    if gpus:
+        _share["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
+    _apply_share()
+
+
+def _apply_share() -> None:
+    has_general_limit = THREAD_VARIABLES[0] in os.environ
+    for name, value in _share.items():
+        if name not in THREAD_VARIABLES:
+            os.environ[name] = value
+        elif not has_general_limit and name not in os.environ:
+            os.environ[name] = value
+            _added.append(name)
+
+
+def _remove_thread_limits() -> None:
+    while _added:
+        name = _added.pop()
+        if os.environ.get(name) == _share[name]:
+            del os.environ[name]
 
 
 @functools.cache

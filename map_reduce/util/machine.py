@@ -40,6 +40,30 @@ def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> in
     return max(1, min([count, *quotas]))
 
 
+def processor_share(workers: int) -> int:
+    """Return how many processors each of so many workers has, at least one."""
+    return max(1, processors() // max(1, workers))
+
+
+def find_gpus(setting: str = "", devices: str = "/dev") -> tuple[str, ...]:
+    """Return the GPUs that this process can give to workers, as CUDA names them.
+
+    Args:
+        setting: their names with commas between them, or "none"; "": find them.
+    """
+    listed = setting or os.environ.get("CUDA_VISIBLE_DEVICES")
+    if listed is None:
+        files = os.listdir(devices) if os.access(devices, os.R_OK) else []
+        count = sum(name.startswith("nvidia") and name[6:].isdecimal() for name in files)
+        return tuple(map(str, range(count)))  # CUDA counts from 0, whatever a container was given
+    gpus: dict[str, None] = {}
+    for name in listed.replace(",", " ").split():
+        if not (name.isdecimal() or name.startswith(("GPU-", "MIG-"))):
+            break  # as CUDA does, for example at -1
+        gpus[name] = None
+    return tuple(gpus)
+
+
 def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
     """Return the machine's memory, or this process's limit if it is lower."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

@@ -6,6 +6,7 @@ import traceback
 from typing import NamedTuple
 
 from map_reduce.errors import (
+    FunctionError,
     JobError,
     MapReduceError,
     TaskTimeoutError,
@@ -89,6 +90,13 @@ def describe_crash(
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
     is_local = suspect is not None and order.skipping is not None  # before it is left out
     return _failed(WorkerDiedError, summary, *where, retry=True, suspect=suspect, is_local=is_local)
+
+
+def describe_set_up_failure(order: StartAttempt, node: str, text: str, is_local: bool) -> Failed:
+    """The outcome of an attempt in which a ``per_worker`` function failed. It blames no record."""
+    headline, newline, details = text.partition("\n")
+    message = f"{headline}\n  {format_attempt(node, order.attempt)}{newline}{details}"
+    return Failed(Failure(FunctionError.__name__, message), retry=is_local, is_local=is_local)
 
 
 def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:

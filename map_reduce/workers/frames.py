@@ -30,6 +30,9 @@ FRAME_BYTES_MAX = 256 << 20
 REPORT_INTERVAL_S = 0.2
 """How often a process reports the progress of its attempt."""
 
+CLEAN_UP_S_MAX = 10.0
+"""How long a process can take to clean up the values of ``per_worker`` functions."""
+
 _LENGTH_BYTES = 4
 
 _RECEIVE_BYTES = 1 << 16
@@ -47,6 +50,12 @@ class Run(_Frame, frozen=True):
     order: StartAttempt
     local: LocalInput
     folder: Path  # the process's own
+    threads: int = 0  # the process's share of the processors; 0: all
+    gpus: tuple[str, ...] = ()  # that it has for itself
+
+
+class CleanUp(_Frame, frozen=True):
+    """Stop user code, clean up the values of ``per_worker`` functions, and end."""
 
 
 class Recall(_Frame, frozen=True):
@@ -91,6 +100,40 @@ class EntryMade(_Frame, frozen=True):
     name: EntryName
 
 
+class SetUpBegan(_Frame, frozen=True):
+    """A ``per_worker`` function was called. Until it ends, its time limit holds."""
+
+    number: int  # of the set-up
+    name: str
+    timeout_s: float
+
+    def describe_timeout(self) -> str:
+        return (
+            f"{self.name} took more than {self.timeout_s:g} s. If it needs longer, write "
+            "@per_worker(timeout_s=…)"
+        )
+
+
+class SetUpEnded(_Frame, frozen=True):
+    """The function has returned, yielded or raised."""
+
+    number: int
+    needs_clean_up: bool  # the process, for any of its values
+
+
+class SetUpFailed(_Frame, frozen=True):
+    """The running attempt must fail, since it needs a value that cannot be made."""
+
+    text: str
+    is_local: bool = False  # whether another node may succeed
+
+
+class CleanUpFailed(_Frame, frozen=True):
+    """A warning for the node's log."""
+
+    text: str
+
+
 class Recalled(_Frame, frozen=True):
     """The answer to Recall: the attempt is ``given_back`` and will not begin here, or it has
     begun."""
@@ -115,8 +158,9 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall
-FromWorker = Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
+ToWorker = Run | CleanUp | Recall
+_AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
+FromWorker = _AboutValues | Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 

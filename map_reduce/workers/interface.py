@@ -76,6 +76,13 @@ class JobKey(NamedTuple):
     job_id: str
     functions: bytes  # their digest, if the node computes digests
     imports: bytes = b""  # see messages.Functions
+    workers_max: int = 0  # on this node; 0: no limit
+    gpus: int = 0  # for each worker
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether its workers are counted, and have their own share of processors or GPUs."""
+        return bool(self.workers_max or self.gpus)
 
 
 class Assignment(msgspec.Struct, eq=False):
@@ -107,7 +114,8 @@ class Assignment(msgspec.Struct, eq=False):
         if isinstance(self.order.work, CheckWork | SampleWork):
             self.is_check, job_id = True, names.checked_job(job_id)
         functions = self.order.functions
-        self.job = JobKey(job_id, functions.digest, functions.imports)
+        limits = self.order.workers_per_node, self.order.gpus_per_worker
+        self.job = JobKey(job_id, functions.digest, functions.imports, *limits)
 
     @property
     def is_last(self) -> bool:

@@ -118,6 +118,7 @@ class FunctionChecker:
             work=CheckWork() if sample is None else sample,
             timeout_s=CHECK_TIMEOUT_S,
             careful=False,
+            workers_per_node=message.workers_per_node,
         )
         self._driver.start(ThreadGroup.CHECKERS, self._run(order))
         return Done()

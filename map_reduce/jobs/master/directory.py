@@ -27,6 +27,7 @@ class NodeDirectory:
         view: returns all members of the ring if they are known without asking (``Ring.members``).
         slots: of this node, which is always in the list.
         changed: called with the new list, from the thread of :meth:`refresh`.
+        gpus: how many this node has.
     """
 
     def __init__(
@@ -35,7 +36,9 @@ class NodeDirectory:
         view: Callable[[], tuple[Member, ...] | None],
         slots: int,
         changed: Callable[[tuple[NodeSlots, ...]], None],
+        gpus: int = 0,
     ) -> None:
+        self._gpus = gpus
         self._peers = peers
         self._view = view
         self._slots = slots
@@ -45,7 +48,7 @@ class NodeDirectory:
 
     @property
     def _me(self) -> NodeSlots:
-        return NodeSlots(self._peers.member, self._slots)
+        return NodeSlots(self._peers.member, self._slots, self._gpus)
 
     @property
     def nodes(self) -> tuple[NodeSlots, ...]:
@@ -81,4 +84,4 @@ class NodeDirectory:
         except ClusterError as error:
             log.info("node %s did not report its status: %s", member, error)
             return None
-        return NodeSlots(node.member, node.slots)
+        return NodeSlots(node.member, node.slots, node.gpus)

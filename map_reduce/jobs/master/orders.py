@@ -69,6 +69,8 @@ class Orders:
             priority=spec.rules.priority,
             profile=spec.rules.profile,
             side_inputs=side_inputs,
+            workers_per_node=spec.rules.workers_per_node,
+            gpus_per_worker=spec.rules.gpus_per_worker,
         )
         answered = partial(self._on_start_answer, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, answered)

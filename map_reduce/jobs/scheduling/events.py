@@ -19,6 +19,7 @@ from map_reduce.messages import (
     AttemptsRunning,
     JobAdopted,
     RestoredWork,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Member
 
@@ -28,6 +29,14 @@ class NodeSlots(msgspec.Struct, frozen=True):
 
     member: Member
     slots: int
+    gpus: int = 0
+
+    def for_job(self, rules: TaskRules) -> NodeSlots:
+        """The node with only the slots that a job with these rules can use."""
+        slots = min(self.slots, rules.workers_per_node or self.slots)
+        if rules.gpus_per_worker:
+            slots = min(slots, self.gpus // rules.gpus_per_worker)
+        return self if slots == self.slots else NodeSlots(self.member, slots, self.gpus)
 
 
 class NodesKnown(msgspec.Struct, frozen=True):

@@ -111,6 +111,15 @@ def no_node(seconds: float) -> Failure:
     )
 
 
+def no_gpus(gpus: int) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"the job has gpus_per_worker={gpus}, but no node has that many GPUs. A node has those "
+        "that MR_GPUS lists when it starts, or else CUDA_VISIBLE_DEVICES, or else all of NVIDIA "
+        "on its machine. Start a node with enough GPUs, or leave the option out.",
+    )
+
+
 def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
     """The failure of a job whose tasks no node has accepted for ``seconds``."""
     last = ""

@@ -219,7 +219,7 @@ class JobScheduler:
         self.attempts = self._running.attempts
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
-        self._stall_timeout = StallTimeout(spec, no_node_s_max, now_s)
+        self._stall_timeout = StallTimeout(spec, no_node_s_max, now_s, elapsed_s)
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -609,7 +609,8 @@ class JobScheduler:
 
     def _on_nodes_known(self, event: NodesKnown) -> None:
         slots_before = self.nodes.slots_total
-        gone = self.nodes.update(event.nodes, self._now_s)
+        usable = [node.for_job(self.spec.rules) for node in event.nodes]
+        gone = self.nodes.update(usable, self._now_s)
         for node in gone:
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)

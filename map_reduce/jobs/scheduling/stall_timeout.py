@@ -8,16 +8,23 @@ from map_reduce.jobs.scheduling.task_queue import TaskQueue
 from map_reduce.messages import Failure, JobSpec, get_split_path
 from map_reduce.messages.identifiers import Member
 
+GPU_WAIT_S = 3.0
+"""How long a new job waits for a node with enough GPUs: its master may not know all nodes yet."""
+
 
 class StallTimeout:
     """Notes when a node last worked for the job, and when its input could last be read.
 
     Args:
         no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
+        elapsed_s: how long the job has run.
     """
 
-    def __init__(self, spec: JobSpec, no_node_s_max: float, now_s: float) -> None:
+    def __init__(
+        self, spec: JobSpec, no_node_s_max: float, now_s: float, elapsed_s: float = 0.0
+    ) -> None:
         self._spec = spec
+        self._is_new = elapsed_s < GPU_WAIT_S  # and no node has served it
         self._no_node_s_max = no_node_s_max
         self._served_s = now_s
         self._readable_s = now_s
@@ -26,7 +33,7 @@ class StallTimeout:
     def served(self, now_s: float) -> None:
         """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
         came."""
-        self._served_s = now_s
+        self._served_s, self._is_new = now_s, False
 
     def refused(self, node: Member, reason: str) -> None:
         self._last_refusal = node, reason
@@ -36,6 +43,8 @@ class StallTimeout:
     ) -> Failure | None:
         """The failure of a job that has waited too long for its input or for nodes, else None."""
         bound_s, slots = self._no_node_s_max, nodes.slots_total
+        if (gpus := self._spec.rules.gpus_per_worker) and not slots and self._is_new:
+            bound_s = min(bound_s, GPU_WAIT_S)
         unreadable = None if nodes.readers_alive else queue.first_needing_reader()
         failure: Failure | None = None
         if unreadable is None:
@@ -48,5 +57,5 @@ class StallTimeout:
         elif now_s - self._served_s > bound_s:
             if slots:
                 return job_failures.all_nodes_refused(bound_s, self._last_refusal)
-            return job_failures.no_node(bound_s)
+            return job_failures.no_gpus(gpus) if gpus else job_failures.no_node(bound_s)
         return failure

@@ -23,8 +23,8 @@ from typing import NoReturn
 
 import msgspec
 
-from map_reduce.util.environment import set_variables
-from map_reduce.util.machine import CgroupMemory, read_process_memory
+from map_reduce.util.environment import set_variables, set_worker_share
+from map_reduce.util.machine import CgroupMemory, processor_share, read_process_memory
 from map_reduce.workers.child.preload import is_fork_safe, preload_modules, reseed_generators
 from map_reduce.workers.child.worker import LaunchOptions, die_with, run_worker
 from map_reduce.workers.exit_status import EXIT_HAS_THREADS, EXIT_START_FAILED
@@ -256,9 +256,10 @@ def main() -> None:
     if not setup:
         return  # the node has closed its end
     arguments, variables, packages = setup.split("\0")
+    options = LaunchOptions.read(arguments.split("\n"))
     if packages:
+        set_worker_share(processor_share(options.limits.slots))  # they read it on import
         set_variables(msgspec.json.decode(variables), whole=False)
         preload_modules(packages.split())
         _exit_unless_fork_safe()
-    options = LaunchOptions.read(arguments.split("\n"))
     ForkServerLoop(sock, lifeline, options, has_packages=bool(packages)).serve()

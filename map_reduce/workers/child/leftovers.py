@@ -3,7 +3,8 @@
 The process belongs to the job, so its state stays as the functions leave it, as in a script: they
 may have set a variable, opened a connection or started a helper, and rely on that. The process is
 replaced only if it has no standard output any more, or if it has so many open files, threads or
-children that another thousand tasks could exhaust the machine.
+children that another thousand tasks could exhaust the machine. That does not hold for a
+process with values of ``per_worker`` functions, which can own any number of these.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import os
 import signal
 import threading
 from pathlib import Path
+
+from map_reduce.pickling import PROCESS
 
 FILES_MAX = 100
 """How many files tasks can leave open in a process."""
@@ -39,6 +42,8 @@ class Leftovers:
         signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
         if [file_identity(descriptor) for descriptor in range(3)] != self._streams:
             return "standard input, output or error was closed or replaced"
+        if PROCESS.holds_values:
+            return ""
         if _lowest_free_descriptor() > self._descriptor + FILES_MAX + concurrency:
             return f"more than {FILES_MAX} files were left open"
         if threading.active_count() > THREADS_MAX + concurrency:

@@ -6,7 +6,9 @@ socket, and the watcher kills the process group with all user code. User code th
 the interpreter lock (a long regular expression) would stop the watcher. So on Linux, the kernel
 also kills the group by itself (see :func:`die_with`).
 
-The process never ends by itself: the node kills it. Exit handlers of user code do not run.
+The process never ends by itself: the node kills it. Exit handlers of user code do not run. Only
+if ``per_worker`` functions have to clean up, the node first asks for that. The watcher then
+interrupts the main thread with a signal, so that the task's code does not go on meanwhile.
 
 This module is imported at every start of a process, so it imports little.
 """
@@ -56,6 +58,7 @@ from map_reduce.messages.work import (
 )
 from map_reduce.pickling import PROCESS, arrival
 from map_reduce.util.descriptors import signal_on_close
+from map_reduce.util.environment import set_worker_share
 from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
@@ -66,6 +69,7 @@ from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
+    CleanUp,
     Ended,
     EntryMade,
     FromWorker,
@@ -96,6 +100,9 @@ use."""
 LONG_IMPORT_S = 0.05
 """If loading a job's functions takes more processor time, most of it is spent on imports. Then the
 process reports which modules they were."""
+
+CLEAN_UP_SIGNAL = signal.SIGURG
+"""Programs hardly use it, and it is ignored by default."""
 
 _READER = worker_frame_reader()
 """Created at import, and so in the fork server, for all worker processes."""
@@ -149,9 +156,12 @@ class WorkerProcess:
         self._main = threading.get_ident()
         self._output = OutputMarker()
         self._stdout_bytes_at_load = 0
+        self._must_clean_up = False
 
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
+        PROCESS.tell_node = self._connection.send
+        signal.signal(CLEAN_UP_SIGNAL, self._clean_up)
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
@@ -162,6 +172,7 @@ class WorkerProcess:
             if run is None:
                 continue
             if leftovers is None:
+                set_worker_share(run.threads, run.gpus)
                 pickled = run.local.functions or run.order.functions.inline
                 self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
                 leftovers = Leftovers()
@@ -237,6 +248,18 @@ class WorkerProcess:
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
+    def _clean_up(self, *_: object) -> None:
+        """Handle the signal: clean up and end the process, if the node has asked for that."""
+        if not self._must_clean_up:
+            return
+        self._must_clean_up = False
+        from map_reduce.workers import values  # late: only some jobs have values
+
+        try:
+            values.clean_up()
+        finally:
+            kill_own_group()
+
     def _hand_over_entry(self, run: Run, name: str, path: Path) -> None:
         path.replace(entry_path(run.folder, run.number, name))
         self._connection.send(EntryMade(run.number, name))
@@ -301,7 +324,10 @@ class WorkerProcess:
         return None if prints else tracker.share(now_s)
 
     def _handle_message(self, message: ToWorker) -> None:
-        if isinstance(message, Recall):
+        if isinstance(message, CleanUp):
+            self._must_clean_up = True
+            signal.pthread_kill(self._main, CLEAN_UP_SIGNAL)
+        elif isinstance(message, Recall):
             given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:
                 del self._waiting[message.number]

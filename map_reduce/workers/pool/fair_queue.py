@@ -4,6 +4,9 @@ A job with many tasks must not delay a job with few. So the next task is from th
 fewest slots now; among equals, from the one whose tasks have used the least time; among equals,
 from the one that has waited longest. Slots and time are divided by the job's weight. A new job
 starts level with the one that has used least: it gets its share from now on, not for the past.
+
+A task waits even beside a free slot if its job has as many workers as it allows, or if running
+tasks have the GPUs that it needs.
 """
 
 from __future__ import annotations
@@ -18,6 +21,9 @@ from map_reduce.workers.interface import Assignment, JobKey
 TIME_SLICE_S = 0.05
 """How much more time than others a job can use, divided by its weight, before a slot changes to
 another job: that needs another process."""
+
+GPU_TIME_SLICE_S = 300.0
+"""The same between two jobs that need GPUs: a change can mean that a model is loaded again."""
 
 
 class _Share(msgspec.Struct):
@@ -41,9 +47,11 @@ class FairQueue:
 
     Args:
         now_s: monotonic seconds.
+        gpus: how many the node has.
     """
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
+    def __init__(self, now_s: Callable[[], float], gpus: int = 0) -> None:
+        self._gpus = gpus
         self._now_s = now_s
         self._shares: dict[JobKey, _Share] = {}
 
@@ -53,6 +61,16 @@ class FairQueue:
     def put(self, task: Assignment) -> None:
         """Add a task that waits for a slot."""
         self._get_share(task).waiting.append(task)
+
+    def has_room(self, job: JobKey) -> bool:
+        """Whether the job's limits allow another of its tasks to run."""
+        if not job.is_limited:
+            return True
+        share = self._shares.get(job)
+        if share is not None and 0 < job.workers_max <= len(share.running):
+            return False
+        taken = sum(other.gpus * len(share.running) for other, share in self._shares.items())
+        return taken + job.gpus <= self._gpus
 
     def begin(self, task: Assignment) -> None:
         """Note that a task gets a slot without having waited, or after it was taken ahead."""
@@ -116,12 +134,17 @@ class FairQueue:
         if len(self._shares) == 1:
             return share
         other = self._next_share(now_s)
-        assert other is not None
-        has_used_its_slice = self._used_s(share, now_s) - self._used_s(other, now_s) > TIME_SLICE_S
+        if other is None:
+            return share
+        need_gpus = share.waiting[0].job.gpus and other.waiting[0].job.gpus
+        slice_s = GPU_TIME_SLICE_S if need_gpus else TIME_SLICE_S
+        has_used_its_slice = self._used_s(share, now_s) - self._used_s(other, now_s) > slice_s
         return None if has_used_its_slice else share
 
     def _next_share(self, now_s: float) -> _Share | None:
-        ready = [share for share in self._shares.values() if share.waiting]
+        ready = [
+            share for job, share in self._shares.items() if share.waiting and self.has_room(job)
+        ]
         return min(ready, key=lambda share: self._rank(share, now_s)) if ready else None
 
     def _get_share(self, task: Assignment) -> _Share:

@@ -5,19 +5,25 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from collections import deque
 from pathlib import Path
 
 from map_reduce.errors import ProtocolError
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove, unnamed_file
 from map_reduce.workers.capture import stdout_path
 from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
 from map_reduce.workers.frames import (
+    CleanUp,
+    CleanUpFailed,
     FromWorker,
     Imported,
     Ready,
     Recall,
     Recalled,
+    SetUpBegan,
+    SetUpEnded,
     ToWorker,
     encode_frame,
     node_frame_reader,
@@ -27,6 +33,11 @@ from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, ForkedPro
 from map_reduce.workers.pool.output_reader import OutputReader
 from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.sockets import stream_pair, until_hangup
+
+log = LazyLogger(__name__)
+
+SET_UP_GRACE_S = 2.0
+"""A process gets this long to report by itself, with a traceback, that a set-up is overdue."""
 
 END_WAIT_S = 0.5
 REAP_WAIT_S = 5.0
@@ -40,11 +51,19 @@ class WorkerHandle:
         OSError: the process cannot be started.
     """
 
-    def __init__(self, spawner: WorkerSpawner, imports: bytes = b"") -> None:
+    def __init__(self, spawner: WorkerSpawner, imports: bytes | None = b"") -> None:
         self.job: JobKey | None = None
         """The job whose functions it runs: that of its first attempt."""
         self.job_is_over = False
         """Whether that job is over. Guarded by the pool's lock."""
+        self.threads = 0
+        self.gpus: tuple[str, ...] = ()
+        self.holds_values = False
+        """Whether a ``per_worker`` function was called in it."""
+        self.set_ups: dict[int, tuple[float, SetUpBegan]] = {}
+        """The calls of such functions that are under way, each with its deadline."""
+        self.set_up_ended_s = 0.0
+        self._needs_clean_up = False
         self.idle_since_s = 0.0
         self.ready = False
         self.attempts = 0
@@ -125,7 +144,7 @@ class WorkerHandle:
         """Send and receive as much as possible without waiting. Returns whether anything was
         received.
 
-        Messages are added to ``inbox``, except Ready, which sets the attribute of that name, and
+        Messages are added to ``inbox``, except those that only set attributes or are logged, and
         Imported, which is for the next fork server. If a process sends an invalid message, it is
         treated as if it had closed its connection.
         """
@@ -149,9 +168,28 @@ class WorkerHandle:
             elif isinstance(message, Imported):
                 if self.job is not None:
                     self._spawner.learn(self.job, message)
+            elif isinstance(message, SetUpBegan):
+                self.holds_values = True
+                deadline_s = time.monotonic() + message.timeout_s + SET_UP_GRACE_S
+                self.set_ups[message.number] = deadline_s, message
+            elif isinstance(message, SetUpEnded):
+                self.set_ups.pop(message.number, None)
+                self.set_up_ended_s = time.monotonic()
+                self._needs_clean_up |= message.needs_clean_up
+            elif isinstance(message, CleanUpFailed):
+                log.warning("%s", message.text)
             else:
                 self.inbox.append(message)
         return True
+
+    @property
+    def needs_clean_up(self) -> bool:
+        """Whether it must be asked to clean up before it is killed."""
+        return self._needs_clean_up and not self.closed
+
+    def begin_clean_up(self) -> None:
+        """Ask the process to clean up and end. :meth:`end` must still be called."""
+        self.send(CleanUp())
 
     def is_alive(self) -> bool:
         """Whether an idle process can still take an attempt, as far as is known."""

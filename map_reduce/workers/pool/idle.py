@@ -14,6 +14,9 @@ need not be undone. There are three kinds of idle processes::
 A slot takes a process when it gets an attempt of another job, and returns it when it has no more
 attempts of that job. A thread of this module starts and ends processes, so no slot waits for that.
 Only if memory is nearly used up, a slot ends processes that have no work before it starts another.
+
+A process that holds values of ``per_worker`` functions is expensive to replace. It waits longer for
+its job, is ended only if another job needs its memory or its GPUs, and can clean up first.
 """
 
 from __future__ import annotations
@@ -23,11 +26,14 @@ import math
 import resource
 import threading
 import time
+from collections.abc import Sequence
 
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import CgroupMemory, is_memory_tight
+from map_reduce.workers.frames import CLEAN_UP_S_MAX
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.handle import WorkerHandle
+from map_reduce.workers.pool.shares import WorkerShare, WorkerShares
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
 log = LazyLogger(__name__)
@@ -48,6 +54,12 @@ memory left for them."""
 
 IDLE_S_MAX = 60.0
 """How long a process waits for its job. The job may be over without this node knowing it."""
+
+HOLDING_IDLE_S_MAX = 3600.0
+"""The same for a process that holds values of ``per_worker`` functions."""
+
+CLEAN_UP_CHECK_S = 0.005
+"""How often to check whether processes that clean up have ended."""
 
 REFILL_DELAY_S = 0.05
 """After a spare process was taken, the next one is started this much later. So the job has the
@@ -79,10 +91,19 @@ class IdleWorkers:
         slots: how many processes can run attempts at the same time.
         spares: how many processes to have ready from the start. Later there are as many as were in
             use at the same time.
+        gpus: those of the node.
+        holding_idle_s_max: how long a process with values waits for its job.
     """
 
     def __init__(
-        self, spawner: WorkerSpawner, lock: threading.Lock, *, slots: int, spares: int
+        self,
+        spawner: WorkerSpawner,
+        lock: threading.Lock,
+        *,
+        slots: int,
+        spares: int,
+        gpus: Sequence[str] = (),
+        holding_idle_s_max: float = HOLDING_IDLE_S_MAX,
     ) -> None:
         self._spawner = spawner
         self._changed = threading.Condition(lock)
@@ -92,6 +113,10 @@ class IdleWorkers:
         self._spares: list[WorkerHandle] = []
         self._assigned: list[WorkerHandle] = []  # sorted: the longest wait first
         self._retiring: list[WorkerHandle] = []
+        self._cleaning: dict[WorkerHandle, float] = {}  # with their deadlines
+        self._shares = WorkerShares(slots, gpus)
+        self._share_of: dict[WorkerHandle, WorkerShare] = {}
+        self._holding_idle_s_max = holding_idle_s_max
         self._in_use: set[WorkerHandle] = set()
         self._spares_wanted = spares
         self._spares_starting = 0  # spare ones that the thread is about to start
@@ -107,7 +132,7 @@ class IdleWorkers:
         """Take a process for an attempt of this job: one of the job's own, else a spare one, else
         None. A spare one may still be starting, or have failed to start."""
         worker = self._take_assigned(job)
-        if worker is None and not self._spawner.has_packages(job.imports):
+        if worker is None and not (job.is_limited or self._spawner.has_packages(job.imports)):
             worker = self._take_spare(job)
         if worker is not None:
             self._assign(worker, job)
@@ -120,15 +145,58 @@ class IdleWorkers:
         Raises:
             OSError: the process cannot be started.
         """
+        if job.is_limited:
+            return self._start_limited(job)
         with self._arrived:
             self._arrived.wait_for(lambda: self._spares or not self._spares_starting)
             if (worker := self.take(job)) is not None:
                 return worker
-        self._free_memory()
+        self._free_memory(job)
         worker = WorkerHandle(self._spawner, job.imports)
         with self._changed:
             self._assign(worker, job)
         return worker
+
+    def _start_limited(self, job: JobKey) -> WorkerHandle:
+        """Start a process with a share of its own, as soon as those that are in its way have ended.
+        The queue has made sure that these run no attempts."""
+        with self._arrived:
+            while (share := self._shares.take(job)) is None:
+                if (worker := self.take(job)) is not None:
+                    return worker
+                self._free_gpus(job)
+                self._arrived.wait(MEMORY_CHECK_S)
+        try:
+            self._free_memory(job)
+            worker = WorkerHandle(self._spawner, None)  # packages read their limits on import
+        except BaseException:
+            with self._changed:
+                self._shares.give_back(share)
+            raise
+        with self._changed:
+            worker.gpus, self._share_of[worker] = share.gpus, share
+            self._assign(worker, job)
+        return worker
+
+    def _free_gpus(self, job: JobKey) -> None:
+        """Retire idle processes of other jobs, until enough GPUs will be free for this one."""
+        ending = self._share_of.keys() - self._in_use - {*self._assigned}
+        expected = len(self._shares.free_gpus()) + sum(len(worker.gpus) for worker in ending)
+        for worker in [worker for worker in self._assigned if worker.gpus]:
+            if expected < job.gpus:
+                expected += len(worker.gpus)
+                self._retire(worker)
+
+    def _retire(self, worker: WorkerHandle) -> None:
+        self._assigned.remove(worker)
+        self._retiring.append(worker)
+        self._changed.notify()
+
+    def free_share(self, worker: WorkerHandle) -> None:
+        """Note that a process is reaped, so that another can take its place and its GPUs."""
+        if (share := self._share_of.pop(worker, None)) is not None:
+            self._shares.give_back(share)
+            self._arrived.notify_all()
 
     def give_back(self, worker: WorkerHandle) -> None:
         """Take a process back that has no attempt at present. Its job may have more."""
@@ -139,7 +207,7 @@ class IdleWorkers:
         worker.idle_since_s = time.monotonic()
         self._assigned.append(worker)
         if len(self._assigned) > self._assigned_max:
-            self._retiring.append(self._assigned.pop(0))
+            self._retire(min(self._assigned, key=lambda waiting: waiting.holds_values))
 
     def discard(self, worker: WorkerHandle) -> None:
         """Take a process back that must not be used again."""
@@ -179,7 +247,13 @@ class IdleWorkers:
     def disown(self) -> None:
         """Release the processes in a forked copy of this process. Another thread may have held the
         lock."""
-        for worker in (*self._spares, *self._assigned, *self._retiring, *self._in_use):
+        for worker in (
+            *self._spares,
+            *self._assigned,
+            *self._retiring,
+            *self._cleaning,
+            *self._in_use,
+        ):
             worker.disown()
 
     def _take_assigned(self, job: JobKey) -> WorkerHandle | None:
@@ -211,7 +285,7 @@ class IdleWorkers:
         self._in_use.add(worker)
         self._spares_wanted = max(self._spares_wanted, len(self._in_use))
         if worker.job is None:
-            worker.job = job
+            worker.job, worker.threads = job, self._shares.threads(job)
             now_s = time.monotonic()
             rest_s = REFILL_DELAY_S if now_s - self._taken_s > BURST_S else 0.0
             self._taken_s, self._refill_s = now_s, now_s + rest_s
@@ -221,17 +295,31 @@ class IdleWorkers:
     def _room(self) -> CgroupMemory:
         return CgroupMemory()
 
-    def _free_memory(self) -> None:
+    def _free_memory(self, for_job: JobKey | None = None) -> None:
         """While little memory is left, end processes without work: those that wait for their jobs
-        first, the longest wait before others. Call without the lock."""
+        first, the longest wait before others. Those with values come last, and only make room for
+        a job that needs a process. Call without the lock."""
         while (self._assigned or self._spares) and is_memory_tight(self._room):
             with self._changed:
-                waiting = self._assigned or self._spares
-                retiring = waiting[:1]
-                del waiting[:1]
-            for worker in retiring:
-                worker.kill()
-                worker.end()
+                waiting = [worker for worker in self._assigned if not worker.holds_values]
+                waiting += self._spares
+                if for_job is not None:
+                    waiting += [worker for worker in self._assigned if worker.job != for_job]
+                if not waiting:
+                    return
+                worker = waiting[0]
+                if worker.needs_clean_up:
+                    self._retire(worker)
+                    return
+                (self._spares if worker in self._spares else self._assigned).remove(worker)
+            worker.kill()
+            self._end(worker)
+
+    def _end(self, worker: WorkerHandle) -> None:
+        """Call without the lock."""
+        worker.end()
+        with self._changed:
+            self.free_share(worker)
 
     def _has_idled(self) -> bool:
         """Whether a process has waited for its job for a moment. Looking at the memory takes
@@ -241,17 +329,18 @@ class IdleWorkers:
 
     def _run(self) -> None:
         closing = False
-        while not closing:
+        while not closing or self._cleaning:
             if self._has_idled():
                 self._free_memory()
             with self._changed:
-                if not (self._closing or self._retiring):
+                if not self._retiring and (self._cleaning or not self._closing):
                     self._changed.wait(self._pause_s())
                 closing = self._closing
                 retiring = self._take_retiring()
                 if not closing and time.monotonic() >= self._refill_at_s():
                     self._spares_starting = max(0, self._spares_wanted - len(self._spares))
                     self._refill_s = math.inf
+            retiring = self._let_clean_up(retiring)
             try:
                 for worker in retiring:
                     worker.kill()
@@ -261,11 +350,36 @@ class IdleWorkers:
                     self._spares_starting = 0
                     self._arrived.notify_all()
             for worker in retiring:
-                worker.end()
+                self._end(worker)
+
+    def _let_clean_up(self, retiring: list[WorkerHandle]) -> list[WorkerHandle]:
+        """Ask those that need it to clean up. Returns the processes that can be killed now."""
+        now_s, done = time.monotonic(), []
+        for worker in retiring:
+            if worker.needs_clean_up:
+                worker.begin_clean_up()
+                self._cleaning[worker] = now_s + CLEAN_UP_S_MAX
+            else:
+                done.append(worker)
+        for worker, deadline_s in [*self._cleaning.items()]:
+            if worker.is_alive():
+                if now_s < deadline_s:
+                    continue
+                log.warning(
+                    "worker process %d is killed: its per_worker functions have not cleaned up "
+                    "within %g s",
+                    worker.pid,
+                    CLEAN_UP_S_MAX,
+                )
+            del self._cleaning[worker]
+            done.append(worker)
+        return done
 
     def _pause_s(self) -> float | None:
         """Seconds until there is something to do; None: until another thread notifies this one."""
-        until_s = min(self._refill_at_s(), self._idle_until_s())
+        if self._cleaning:
+            return CLEAN_UP_CHECK_S
+        until_s = min([self._refill_at_s(), *map(self._idle_until_s, self._assigned)])
         pause_s = max(0.0, until_s - time.monotonic())
         if self._assigned:
             return min(MEMORY_CHECK_S, pause_s)
@@ -279,17 +393,21 @@ class IdleWorkers:
         """Whether several slots are at work, and none is free."""
         return len(self._in_use) >= max(2, self._slots)
 
-    def _idle_until_s(self) -> float:
-        """When the next process will have waited too long for its job."""
-        return self._assigned[0].idle_since_s + IDLE_S_MAX if self._assigned else math.inf
+    def _idle_until_s(self, worker: WorkerHandle) -> float:
+        """When the process will have waited too long for its job."""
+        return worker.idle_since_s + (
+            self._holding_idle_s_max if worker.holds_values else IDLE_S_MAX
+        )
 
     def _take_retiring(self) -> list[WorkerHandle]:
         retiring, self._retiring = self._retiring, []
         if self._closing:
             retiring += self._spares + self._assigned
             self._spares, self._assigned = [], []
-        while self._idle_until_s() <= time.monotonic():
-            retiring.append(self._assigned.pop(0))
+        now_s = time.monotonic()
+        for worker in [worker for worker in self._assigned if self._idle_until_s(worker) <= now_s]:
+            self._assigned.remove(worker)
+            retiring.append(worker)
         return retiring
 
     def _start_spares(self) -> None:

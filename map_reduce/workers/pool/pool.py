@@ -33,7 +33,7 @@ from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
-from map_reduce.workers.pool.idle import IdleWorkers
+from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
 from map_reduce.workers.pool.slot import Slot
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
@@ -53,6 +53,8 @@ class ProcessWorkerPool:
             of its launch, and are deleted at close unless they were handed over.
         tasks_per_worker_max: a process is replaced after this many attempts.
         warm: how many processes to start now; the others start when there is work.
+        gpus: those of the node.
+        holding_idle_s_max: how long a process with values of ``per_worker`` waits for its job.
     """
 
     def __init__(
@@ -62,6 +64,8 @@ class ProcessWorkerPool:
         *,
         tasks_per_worker_max: int,
         warm: int = 1,
+        gpus: Sequence[str] = (),
+        holding_idle_s_max: float = HOLDING_IDLE_S_MAX,
     ) -> None:
         self.slots = slots
         self._lock = threading.Lock()
@@ -70,8 +74,15 @@ class ProcessWorkerPool:
         self._closed = False
         self._spawner = spawner
         self._attempts_max = tasks_per_worker_max
-        self._idle = IdleWorkers(spawner, self._lock, slots=slots, spares=warm)
-        self._tasks = _SlotGroup("slot", slots)
+        self._idle = IdleWorkers(
+            spawner,
+            self._lock,
+            slots=slots,
+            spares=warm,
+            gpus=gpus,
+            holding_idle_s_max=holding_idle_s_max,
+        )
+        self._tasks = _SlotGroup("slot", slots, len(gpus))
         self._checks = _SlotGroup("check", CHECKS_MAX)
         os.register_at_fork(after_in_child=_disown_after_fork(self))
 
@@ -92,15 +103,23 @@ class ProcessWorkerPool:
 
     def _assign_slot(self, group: _SlotGroup, task: Assignment) -> bool:
         """Give the attempt to a free slot, if there is one. Call with the lock held."""
-        slot = next((slot for slot in group.slots if slot.task is None), None)
-        if slot is None:
-            if len(group.slots) == group.slots_max:
-                return False
-            slot = self._open_slot(group)
+        if not (group.has_free_slot() and group.queue.has_room(task.job)):
+            return False
         group.queue.begin(task)
+        self._occupy_slot(group, task)
+        return True
+
+    def _occupy_slot(self, group: _SlotGroup, task: Assignment) -> None:
+        free = (slot for slot in group.slots if slot.task is None)
+        slot = next(free, None) or self._open_slot(group)
         slot.task = task
         slot.wake()
-        return True
+
+    def _fill_slots(self, group: _SlotGroup) -> None:
+        """Start the attempts that have waited only for a worker of their job, or for GPUs."""
+        with self._lock:
+            while group.has_free_slot() and (task := group.queue.take()) is not None:
+                self._occupy_slot(group, task)
 
     def _open_slot(self, group: _SlotGroup) -> Slot:
         """Open a new slot. Call with the lock held."""
@@ -222,6 +241,8 @@ class ProcessWorkerPool:
 
     def _finished(self, task: Assignment, outcome: Outcome | None, output: OutputData) -> None:
         """Called by a slot's thread, without its lock."""
+        if task.job.is_limited:
+            self._fill_slots(self._group_for(task))
         if outcome is None:
             return
         with self._lock:
@@ -240,11 +261,14 @@ class ProcessWorkerPool:
 class _SlotGroup:
     """Slots, and the attempts that wait for them. Guarded by the pool's lock."""
 
-    def __init__(self, name: str, slots_max: int) -> None:
+    def __init__(self, name: str, slots_max: int, gpus: int = 0) -> None:
         self.name = name
         self.slots_max = slots_max
         self.slots: list[Slot] = []  # opened when there is work for them
-        self.queue = FairQueue(time.monotonic)
+        self.queue = FairQueue(time.monotonic, gpus)
+
+    def has_free_slot(self) -> bool:
+        return len(self.slots) < self.slots_max or any(slot.task is None for slot in self.slots)
 
     def busy(self) -> int:
         """How many attempts run or wait."""

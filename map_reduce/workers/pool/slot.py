@@ -10,7 +10,8 @@ While attempts are short and many wait, a process gets the next attempt before t
 It gets only one, and the pool can take it back, so no attempt waits behind a long one.
 
 A process is replaced after an attempt that killed it, ran out of time, was stopped, or left it
-unusable, and after a fixed number of attempts.
+unusable, and after a fixed number of attempts unless it holds values of ``per_worker`` functions.
+While such a function runs, its own time limit holds in place of the record's.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import select
 import threading
 import time
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -41,6 +43,7 @@ from map_reduce.workers.frames import (
     Recalled,
     Report,
     Run,
+    SetUpFailed,
 )
 from map_reduce.workers.interface import (
     Assignment,
@@ -226,14 +229,15 @@ class Slot:
         """Send the task to the process, which is ready, to run now or next."""
         assert self._worker is not None
         folder = self._worker.folder_for(task)
-        self._worker.send(Run(task.number, task.order, task.local, folder))
+        share = self._worker.threads, self._worker.gpus
+        self._worker.send(Run(task.number, task.order, task.local, folder, *share))
 
     def _send_ahead(self, current: Assignment) -> None:
         """Send the next attempt to the process ahead, if that is useful."""
         worker = self._worker
         if worker is None or worker.job is None or current.is_last:
             return
-        if not worker.was_fast or worker.attempts >= self._attempts_max:
+        if not worker.was_fast or self._is_worn_out(worker):
             return
         with self._lock:
             if self.closing or len(self._queue) < self._backlog_min:
@@ -249,6 +253,9 @@ class Slot:
                 self._requeue(ahead)
         else:
             self._sent_ahead = ahead
+
+    def _is_worn_out(self, worker: WorkerHandle) -> bool:
+        return worker.attempts >= self._attempts_max and not worker.holds_values
 
     def _recall(self, is_long: bool) -> None:
         """Ask the process to give back the next attempt if it has to wait or is unwanted."""
@@ -282,9 +289,9 @@ class Slot:
         if not worker.recalling:
             self._send_ahead(task)
         while True:
-            until_s = deadline_s
+            until_s = _deadline_s(worker, task, deadline_s)
             if self._sent_ahead is not None and not worker.recalling:
-                until_s = min(deadline_s, began_s + SLOW_ATTEMPT_S)
+                until_s = min(until_s, began_s + SLOW_ATTEMPT_S)
             message = self._next_message(until_s - time.monotonic())
             if isinstance(message, Ended):
                 if message.number != task.number:
@@ -311,6 +318,8 @@ class Slot:
                 names = task.number, message.name
                 path = entry_path(self._launch.scratch, *names)
                 task.made_entry(message.name, self._take_file(entry_path(folder, *names), path))
+            elif isinstance(message, SetUpFailed):
+                return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):
                 is_late = self._sent_ahead is None
                 if self._handle_recalled(message, task):
@@ -325,9 +334,7 @@ class Slot:
                 continue
             self._recall(is_long=time.monotonic() - began_s >= SLOW_ATTEMPT_S)
             if self._is_unwanted(task):
-                worker.kill()
-                self._read_output(task, EVERYTHING, last=True)
-                self._end_worker()
+                self._interrupt(task)
                 return None, None
             if worker.closed:
                 position = _last_position(task, folder)
@@ -336,15 +343,29 @@ class Slot:
                 return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
                 ), None
-            if time.monotonic() >= deadline_s:
+            if time.monotonic() >= _deadline_s(worker, task, deadline_s):
+                if worker.set_ups:
+                    _, overdue = min(worker.set_ups.values(), key=itemgetter(0))
+                    return self._fail_set_up(task, SetUpFailed(overdue.describe_timeout())), None
                 position = _last_position(task, folder)
                 now_s = time.monotonic()
-                worker.kill()  # or reading might never catch up with its output
-                self._read_output(task, EVERYTHING, last=True)
-                self._end_worker()
+                self._interrupt(task)
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
                 ), None
+
+    def _fail_set_up(self, task: Assignment, failed: SetUpFailed) -> Failed:
+        self._interrupt(task)
+        node = self._launch.node
+        return crashes.describe_set_up_failure(task.order, node, failed.text, failed.is_local)
+
+    def _interrupt(self, task: Assignment) -> None:
+        """End the process in the middle of an attempt."""
+        assert self._worker is not None
+        if not self._worker.needs_clean_up:
+            self._worker.kill()  # or reading might never catch up with its output
+            self._read_output(task, EVERYTHING, last=True)
+        self._end_worker()
 
     def _read_output(self, task: Assignment, upto: int, *, last: bool = False) -> None:
         """Pass on what user code has printed in this attempt."""
@@ -456,13 +477,19 @@ class Slot:
             self._worker = None
 
     def _end_worker(self) -> str:
-        """Kill and reap the process, if there is one. Returns how it has ended, in words."""
+        """Kill and reap the process, if there is one. Returns how it has ended, in words; or
+        "" if it has to clean up first, which this slot does not wait for."""
         if self._worker is None:
             return ""
         worker, self._worker, self._sent_ahead = self._worker, None, None
+        if worker.needs_clean_up:
+            with self._lock:
+                self._idle.discard(worker)
+            return ""
         cause_of_exit = worker.end()
         with self._lock:
             self._idle.has_ended(worker)
+            self._idle.free_share(worker)
         return cause_of_exit
 
     def _recycle_after(self, task: Assignment, last: Ended) -> None:
@@ -470,11 +497,18 @@ class Slot:
         assert self._worker is not None
         if last.recycle:
             log.info("worker process %d is replaced: %s", self._worker.pid, last.recycle)
-        is_worn_out = self._worker.attempts >= self._attempts_max or self._worker.output.is_long
+        is_worn_out = self._is_worn_out(self._worker) or self._worker.output.is_long
         if last.recycle or is_worn_out or task.is_last:
             with self._lock:
                 self._idle.discard(self._worker)
             self._worker = self._sent_ahead = None
+
+
+def _deadline_s(worker: WorkerHandle, task: Assignment, record_deadline_s: float) -> float:
+    """When the attempt is out of time. After a set-up, the record's time begins anew."""
+    if worker.set_ups:
+        return min(deadline_s for deadline_s, _ in worker.set_ups.values())
+    return max(record_deadline_s, worker.set_up_ended_s + task.order.timeout_s)
 
 
 def _with_last_lines(failed: Failed, task: Assignment) -> Failed:

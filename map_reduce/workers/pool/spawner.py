@@ -105,17 +105,18 @@ class WorkerSpawner:
             self._general_server(prestarted)
 
     def start(
-        self, connection: int, lifeline: int, errors: int, imports: bytes = b""
+        self, connection: int, lifeline: int, errors: int, imports: bytes | None = b""
     ) -> SpawnedProcess:
         """Start a process that runs ``workers/child/worker.py`` with these descriptors, for a job
-        with these imports.
+        with these imports. With None, it begins without any packages.
 
         Raises:
             OSError: the process cannot be started.
         """
         with self._lock:
             while (
-                fork_server := self._preloaded_server(imports) or self._general_server()
+                fork_server := (None if imports is None else self._preloaded_server(imports))
+                or self._general_server()
             ) is not None:
                 try:
                     forked = fork_server.fork(connection, lifeline, errors)
@@ -150,7 +151,7 @@ class WorkerSpawner:
     def learn(self, job: JobKey, imported: Imported) -> None:
         """Note that a job has imported these modules, which took long. If another job with the same
         imports has done so before, start a fork server that begins with them."""
-        if not (self._in_script or job.imports):
+        if job.is_limited or not (self._in_script or job.imports):
             return
         names = [*filter(_is_installed, imported.names)] if self._in_script else imported.names
         with self._lock:

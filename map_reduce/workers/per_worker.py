@@ -1,0 +1,103 @@
+"""The decorator :func:`per_worker`. ``values.py`` makes and keeps the values."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any, Protocol, TypeVar, overload
+
+from map_reduce.errors import ConfigError, FunctionError, shown
+from map_reduce.workers import values
+
+T = TypeVar("T")
+
+TIMEOUT_S = 1800.0
+TIMEOUT_S_MAX = 7 * 86400.0
+
+
+class PerWorker:
+    """A decorated function. Its value is kept elsewhere, so no pickle or fingerprint has it."""
+
+    __wrapped__: Callable[[], Any]
+
+    def __init__(self, function: Callable[[], Any], timeout_s: float) -> None:
+        self.__qualname__ = type(function).__name__  # for a callable without a name
+        functools.update_wrapper(self, function, updated=())
+        self.timeout_s = timeout_s
+
+    def __call__(self) -> Any:
+        return values.get(self)
+
+    def __reduce__(self) -> str:
+        return self.__qualname__  # like a function, so a module and its importers share one
+
+    def __repr__(self) -> str:
+        return f"<per_worker function {self.__qualname__}>"
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[[], Iterator[T]], /) -> Callable[[], T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[], AsyncIterator[T]], /
+    ) -> Callable[[], Awaitable[T]]: ...
+    @overload
+    def __call__(self, function: Callable[[], T], /) -> Callable[[], T]: ...
+
+
+@overload
+def per_worker(
+    function: Callable[[], Iterator[T]], /, *, timeout_s: float = ...
+) -> Callable[[], T]: ...
+@overload
+def per_worker(
+    function: Callable[[], AsyncIterator[T]], /, *, timeout_s: float = ...
+) -> Callable[[], Awaitable[T]]: ...
+@overload
+def per_worker(function: Callable[[], T], /, *, timeout_s: float = ...) -> Callable[[], T]: ...
+@overload
+def per_worker(*, timeout_s: float = ...) -> _Decorator: ...
+def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
+    """Make a function's value on first use, once in each worker process (``docs/models.md``).
+
+    >>> @per_worker
+    ... def squares():
+    ...     return [n * n for n in range(1000)]
+    >>> squares() is squares()
+    True
+
+    A generator yields the value, and cleans up after that. The value of an ``async def`` is
+    awaited: ``await client()``. If the function fails, the job fails with a FunctionError.
+
+    Args:
+        function: takes no arguments.
+        timeout_s: seconds that it can take in a worker. They do not count for any record.
+
+    Raises:
+        FunctionError: ``function`` is not callable, or needs arguments.
+        ConfigError: ``timeout_s`` is out of range.
+    """
+    if type(timeout_s) not in (int, float) or not 0 < timeout_s <= TIMEOUT_S_MAX:
+        raise ConfigError(
+            f"timeout_s of per_worker is {shown(timeout_s)}; it is a number of seconds, above 0 "
+            f"and at most {TIMEOUT_S_MAX:g}"
+        )
+    if function is None:
+        return functools.partial(per_worker, timeout_s=timeout_s)
+    if not callable(function):
+        raise FunctionError(
+            f"per_worker takes a function, not {shown(function)}: write @per_worker or "
+            "@per_worker(timeout_s=600) above it"
+        )
+    decorated = PerWorker(function, float(timeout_s))
+    if inspect.isfunction(function):
+        try:
+            inspect.signature(function, follow_wrapped=False).bind()
+        except TypeError as error:
+            raise FunctionError(
+                f"{decorated.__qualname__} cannot be a per_worker function, which is called "
+                f"without arguments ({error}). Write one function for each value"
+            ) from None
+    return decorated

@@ -1,0 +1,52 @@
+"""Divides a node's processors and GPUs among its worker processes."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from map_reduce.util.machine import processors
+from map_reduce.workers.interface import JobKey
+
+
+class WorkerShare(NamedTuple):
+    """What a process of a job with limits has, from before its start until it is reaped."""
+
+    job: JobKey
+    gpus: tuple[str, ...]
+
+
+class WorkerShares:
+    """The shares that are given out. Not thread-safe: its owner holds a lock."""
+
+    def __init__(self, slots: int, gpus: Sequence[str]) -> None:
+        self._slots = slots
+        self._gpus = gpus
+        self._taken: list[WorkerShare] = []
+
+    def threads(self, job: JobKey) -> int:
+        """How many processors each worker of the job has."""
+        by_gpus = len(self._gpus) // job.gpus if job.gpus else 0
+        workers = min(limit for limit in (self._slots, job.workers_max, by_gpus) if limit)
+        return max(1, self._processors // workers)
+
+    def take(self, job: JobKey) -> WorkerShare | None:
+        """Take a share for another process of the job; None if one has to end first."""
+        free = self.free_gpus()
+        workers = sum(share.job == job for share in self._taken)
+        if len(free) < job.gpus or 0 < job.workers_max <= workers:
+            return None
+        self._taken.append(WorkerShare(job, free[: job.gpus]))
+        return self._taken[-1]
+
+    def give_back(self, share: WorkerShare) -> None:
+        self._taken.remove(share)
+
+    def free_gpus(self) -> tuple[str, ...]:
+        taken = {gpu for share in self._taken for gpu in share.gpus}
+        return tuple(gpu for gpu in self._gpus if gpu not in taken)
+
+    @functools.cached_property
+    def _processors(self) -> int:
+        return processors()

@@ -1,0 +1,297 @@
+"""Makes, keeps and cleans up this process's values of ``per_worker`` functions.
+
+A worker process tells its node when a set-up begins, ends or fails. The node stops the clock of the
+attempt meanwhile, and ends the attempt after a failure. So no record is blamed, and nothing that
+user code does with the exception can hide it. In a script, a failure is only an exception, and the
+next call tries again.
+"""
+
+from __future__ import annotations
+
+import atexit
+import inspect
+import itertools
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from map_reduce.errors import FunctionError
+from map_reduce.execution.error_text import (
+    format_causes,
+    format_error,
+    format_frames,
+    sanitize_text,
+)
+from map_reduce.execution.faults import classify
+from map_reduce.pickling import PROCESS
+from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.record_clock import task_setup
+from map_reduce.workers.frames import (
+    CLEAN_UP_S_MAX,
+    CleanUpFailed,
+    SetUpBegan,
+    SetUpEnded,
+    SetUpFailed,
+)
+
+if TYPE_CHECKING:
+    import asyncio
+else:  # only for async functions
+    asyncio = LazyModule("asyncio")
+
+log = LazyLogger(__name__)
+
+
+class Maker(Protocol):
+    """A decorated function."""
+
+    __qualname__: str
+    __wrapped__: Callable[[], Any]
+    timeout_s: float
+
+
+class _Value:
+    """The value of one function, from the beginning of its set-up."""
+
+    def __init__(self, maker: Maker, loop: asyncio.AbstractEventLoop | None) -> None:
+        self.maker = maker
+        self.loop = loop
+        self.name = f"the per_worker function {maker.__qualname__}"
+        self.number = next(_numbers)
+        self.failure: SetUpFailed | None = None
+        self.task: asyncio.Task[None] | None = None
+        self.future: Future[Any] = Future()  # its result is _NONE if there is no value
+        self.future.set_running_or_notify_cancel()  # so that no awaiter can cancel it
+        self._cause: BaseException | None = None
+
+    def result(self) -> Any:
+        """Wait for the set-up. Returns _NONE if it was interrupted."""
+        result = self.future.result()
+        if self.failure is not None:
+            PROCESS.tell_node(self.failure)
+            raise FunctionError(self.failure.text) from self._cause
+        return result
+
+    @contextmanager
+    def setting_up(self, get_stack: Callable[[], traceback.StackSummary]) -> Iterator[None]:
+        """Supervise the block, which calls :meth:`keep`. Its errors come from :meth:`result`."""
+        PROCESS.holds_values = True
+        PROCESS.tell_node(SetUpBegan(self.number, self.name, self.maker.timeout_s))
+        timer = threading.Timer(self.maker.timeout_s, self._report_timeout, (get_stack,))
+        timer.daemon = True
+        token = _being_made.set((*_being_made.get(), self))
+        try:
+            if PROCESS.is_worker:
+                timer.start()
+            yield
+        except (Exception, SystemExit) as error:  # noqa: BLE001  every caller gets it
+            self._cause = error
+            text = _describe(f"{self.name} failed", error)
+            self.failure = SetUpFailed(text, classify(error).is_local)
+        finally:
+            timer.cancel()
+            _being_made.reset(token)
+            if not self.future.done():
+                if self.failure is None or not PROCESS.is_worker:
+                    self.forget()
+                PROCESS.tell_node(SetUpEnded(self.number, bool(_clean_ups)))
+                self.future.set_result(_NONE)
+
+    def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
+        if clean_up is not None:
+            _clean_ups[self] = clean_up
+        PROCESS.tell_node(SetUpEnded(self.number, bool(_clean_ups)))
+        self.future.set_result(result)
+
+    def forget(self) -> None:
+        _values.pop((self.maker, self.loop), None)
+        _clean_ups.pop(self, None)
+
+    @contextmanager
+    def cleaning_up(self) -> Iterator[None]:
+        """Log an error of the block: the job is over, and other values still need their turn."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  user code can raise anything
+            text = _describe(f"{self.name} failed to clean up", error)
+            if PROCESS.is_worker:
+                PROCESS.tell_node(CleanUpFailed(text))
+            else:
+                log.warning("%s", text)
+
+    def _report_timeout(self, get_stack: Callable[[], traceback.StackSummary]) -> None:
+        own = [frame for frame in get_stack() if not frame.filename.startswith(PACKAGE_FOLDER)]
+        began = SetUpBegan(self.number, self.name, self.maker.timeout_s)
+        text = f"{began.describe_timeout()}\n{''.join(traceback.format_list(own))}"
+        PROCESS.tell_node(SetUpFailed(sanitize_text(text.rstrip())))
+
+
+_NONE = object()
+_numbers = itertools.count()
+_values: dict[tuple[Maker, asyncio.AbstractEventLoop | None], _Value] = {}
+_clean_ups: dict[_Value, Callable[[], None]] = {}  # in the order in which the set-ups ended
+_inherited: list[object] = []  # in a fork: kept, or the garbage collector would clean them up
+_being_made: ContextVar[tuple[_Value, ...]] = ContextVar("set-ups under way", default=())
+
+
+def get(maker: Maker) -> Any:
+    """Return the function's value, or a coroutine for it if the function is async.
+
+    Raises:
+        FunctionError: its set-up has failed.
+    """
+    value = _values.get((maker, None))
+    if value is None and _is_async(maker.__wrapped__):
+        return _get_async(maker)
+    result = value.result() if value is not None and value.future.done() else _NONE
+    while result is _NONE:
+        value, is_new = _claim(maker, None)
+        with task_setup():
+            if is_new:
+                _set_up(value)
+            result = value.result()
+    return result
+
+
+def clean_up() -> None:
+    """Run what follows the ``yield`` of each generator, for the newest value first."""
+    while _clean_ups:
+        _clean_ups.popitem()[1]()
+
+
+def _is_async(function: Callable[[], Any]) -> bool:
+    return any(
+        inspect.iscoroutinefunction(layer) or inspect.isasyncgenfunction(layer)
+        for layer in (function, inspect.unwrap(function))
+    )
+
+
+def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value, bool]:
+    """Return the function's entry, and whether the caller has to set it up."""
+    if (value := _values.get((maker, loop))) is None:
+        new = _Value(maker, loop)
+        if (value := _values.setdefault((maker, loop), new)) is new:  # atomic
+            return value, True
+    if value in _being_made.get() and not value.future.done():
+        raise FunctionError(f"{value.name} needs its own value")
+    return value, False
+
+
+def _set_up(value: _Value) -> None:
+    thread = threading.get_ident()
+    with value.setting_up(lambda: traceback.extract_stack(sys._current_frames().get(thread))):
+        made = value.maker.__wrapped__()
+        if inspect.isgenerator(made):
+            value.keep(_yielded(next(made, _NONE)), partial(_finish, value, made))
+        else:
+            value.keep(made)
+
+
+def _finish(value: _Value, generator: Generator[Any, None, Any]) -> None:
+    with value.cleaning_up():
+        _check_ended(next(generator, _NONE))
+
+
+async def _get_async(maker: Maker) -> Any:
+    loop, result = asyncio.get_running_loop(), _NONE
+    while result is _NONE:
+        value, is_new = _claim(maker, loop)
+        if is_new:
+            value.task = loop.create_task(_hold(value))
+        if not value.future.done():
+            with task_setup():
+                await asyncio.wrap_future(value.future)
+        result = value.result()
+    return result
+
+
+async def _hold(value: _Value) -> None:
+    """Set a value up, and clean up when this task is cancelled.
+
+    With a task of its own, the set-up outlives an awaiter that is cancelled, and both halves of a
+    generator run in one task, as some clients demand.
+    """
+    made: Any = None
+    ended = threading.Event()
+    with value.setting_up(lambda: _awaited_stack(made)):
+        made = value.maker.__wrapped__()
+        try:
+            if inspect.isasyncgen(made):
+                value.keep(_yielded(await anext(made, _NONE)), partial(_cancel, value, ended))
+            else:
+                value.keep(await made)
+        except asyncio.CancelledError as error:  # otherwise its awaiters would try for ever
+            raise RuntimeError("it was cancelled") from error
+    if value.failure is not None:
+        return
+    try:
+        await asyncio.Event().wait()
+    finally:
+        value.forget()
+        if inspect.isasyncgen(made):
+            with value.cleaning_up():
+                _check_ended(await anext(made, _NONE))
+        ended.set()
+
+
+def _cancel(value: _Value, ended: threading.Event) -> None:
+    """Let an async generator clean up on its loop, and wait for that."""
+    loop, task = value.loop, value.task
+    assert loop is not None
+    assert task is not None
+    if loop.is_closed() or loop is asyncio._get_running_loop():  # it cannot go on
+        return
+    loop.call_soon_threadsafe(task.cancel)
+    if loop.is_running():
+        ended.wait(CLEAN_UP_S_MAX)
+    else:
+        with value.cleaning_up():
+            loop.run_until_complete(asyncio.wait([task], timeout=CLEAN_UP_S_MAX))
+
+
+def _awaited_stack(awaitable: Any) -> traceback.StackSummary:
+    """The frames of a coroutine or an async generator, and of what it waits for."""
+    frames = []
+    while frame := getattr(awaitable, "cr_frame", None) or getattr(awaitable, "ag_frame", None):
+        frames.append((frame, frame.f_lineno))
+        awaitable = getattr(awaitable, "cr_await", None) or getattr(awaitable, "ag_await", None)
+    return traceback.StackSummary.extract(iter(frames))
+
+
+def _yielded(result: Any) -> Any:
+    if result is _NONE:
+        raise RuntimeError("the generator ended before it yielded a value")
+    return result
+
+
+def _check_ended(result: Any) -> None:
+    if result is not _NONE:
+        raise RuntimeError("the generator yielded a second value")
+
+
+def _describe(what: str, error: BaseException) -> str:
+    lines = [f"{what}: {format_error(error)}"]
+    if explanation := PROCESS.explain(error):
+        lines.append(f"  {explanation}")
+    lines += format_frames(error.__traceback__)
+    return sanitize_text("\n".join([*lines, *format_causes(error)]))
+
+
+def _leave_to_parent() -> None:
+    """In a fork: make values anew, since two processes cannot share a connection."""
+    _inherited.append((dict(_values), dict(_clean_ups)))
+    _values.clear()
+    _clean_ups.clear()
+    PROCESS.tell_node = lambda message: None
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)
+atexit.register(clean_up)
