@@ -19,7 +19,6 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTER_S, SILENT_AFTER_S
 from map_reduce.util import machine
-from map_reduce.util.machine import find_gpus
 
 REQUEST_TIMEOUT = 0.5
 """Longest time of a control request in seconds (``MR_REQUEST_TIMEOUT``)."""
@@ -348,7 +347,7 @@ class NodeConfig(_Settings):
         super().__post_init__()
         parse_metrics_address(self.metrics_address)
         listed = self.gpus.replace(",", " ").split()
-        if listed and listed != ["none"] and len(find_gpus(self.gpus)) != len(listed):
+        if listed and listed != ["none"] and len(machine.find_gpus(self.gpus)) != len(listed):
             raise ConfigError(
                 f"gpus (MR_GPUS) is {self.gpus!r}; list each GPU once, by its number or UUID, as "
                 "in 0,1; or write none"

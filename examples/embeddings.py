@@ -1,0 +1,41 @@
+"""Find the lines of a text that are closest in meaning to a question.
+
+Each worker loads the model once, and embeds the lines in batches. The model (90 MB) is downloaded
+on first use. In the top folder of the clone:
+pip install sentence-transformers
+python examples/embeddings.py
+"""
+
+import sys
+from importlib.util import find_spec
+
+from map_reduce import Options, ServerInterface, per_worker
+
+if find_spec("sentence_transformers") is None:
+    sys.exit("embeddings: a package is missing: pip install sentence-transformers")
+
+QUESTION = "What is the weather like at sea?"
+
+
+@per_worker
+def model():
+    from sentence_transformers import SentenceTransformer
+
+    return SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
+
+
+@per_worker
+def question():
+    return model().encode(QUESTION)
+
+
+def similarities(lines: list[str]) -> list[tuple[float, str]]:
+    """The model's vectors have length 1, so their product is the cosine of their angle."""
+    scores = model().encode(lines) @ question()
+    return [(round(float(score), 2), line) for score, line in zip(scores, lines, strict=True)]
+
+
+# With GPUs, write Options(gpus_per_worker=1).
+text = ServerInterface().read("examples/sample.txt", options=Options(workers_per_node=2))
+for score, line in text.filter(str.strip).map_batches(similarities, size=64).top(3):
+    print(f"{score:.2f}  {line}")
