@@ -33,10 +33,11 @@ from map_reduce.messages import (
     SideInput,
     StartAttempt,
     get_split_block,
+    get_split_pieces,
     names,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalEntry, LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove
@@ -195,17 +196,23 @@ class NodeInputFetcher:
             local = local._replace(cached_calls=journals.fetch_cached(key, shared))
         return local
 
-    def _fetch_entries(self, order: StartAttempt) -> Iterator[Path | None]:
-        """Yield a file for each entry of the cache that begins within the attempt's records."""
+    def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
+        """Yield each entry of the cache that begins within the attempt's records. Small ones stay
+        in memory, since making and deleting a file takes longer than their task."""
         work = order.work
         if not isinstance(work, MapWork) or work.cache is None:
             return
+        room_bytes = SMALL_BYTES_MAX
         for number, cached in enumerate(work.cache.split.ranges):
             if self._cache is None or cached.first < work.first:
                 yield None
+            elif cached.entry.size_bytes <= room_bytes:
+                room_bytes -= cached.entry.size_bytes
+                data = self._cache.read(cached.entry)
+                yield None if data is None else LocalEntry(None, data)
             else:
                 path = self._make_folder(order) / f"entry-{number}"
-                yield self._cache.fetch(cached.entry, path)
+                yield LocalEntry(path) if self._cache.fetch(cached.entry, path) else None
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""
@@ -234,6 +241,12 @@ class NodeInputFetcher:
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
+        if pieces := get_split_pieces(work.split):
+            path = self._make_folder(order) / "split"
+            with open(path, "wb") as file:
+                for piece in pieces:
+                    file.write(piece if isinstance(piece, bytes) else self._blocks.get(piece))
+            return LocalInput(functions, path)
         block = get_split_block(work.split)
         if block is not None:
             folder = self._make_folder(order)
