@@ -173,7 +173,7 @@ def _add_run(commands: Any) -> None:
     add(
         "--on-bad-record",
         default="fail",
-        metavar="fail|skip:N|skip:P%",
+        metavar="fail|skip|skip:N|skip:P%",
         help="how many bad records can be left out (default: none)",
     )
     add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")
@@ -189,7 +189,7 @@ def _add_run(commands: Any) -> None:
 
 
 def _add_call_flags(run: argparse.ArgumentParser) -> None:
-    add = run.add_argument_group("a map function that waits for a service").add_argument
+    add = run.add_argument
     add("--concurrency", type=int, metavar="N", help="the most calls of map in flight")
     add("--rate", metavar="N/TIME", help="the most calls of map in a time, such as 600/min")
     add("--retry", type=int, metavar="N", help="the most calls for a record, with the first one")

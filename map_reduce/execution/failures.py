@@ -105,6 +105,7 @@ class UserCodeFailure(Exception):
         self.location = location
         self.unpicklable = unpicklable
         self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
+        self.items: tuple[Any, ...] = ()  # the item that this step got, if that is known
         self.is_final = False  # the function was called for the record as often as the job wants
 
     def name_step(self, step: StepLabel | None) -> None:

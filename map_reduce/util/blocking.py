@@ -3,35 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
-_of_thread = threading.local()
 
-
-class _KeptLoop:
-    """A thread's event loop. All calls share it, since the clients of services are bound to one."""
+class BlockingCaller:
+    """Calls functions on one event loop, since the clients of services are bound to one."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
-        weakref.finalize(self, self.loop.close)
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function, and await its result if need be. An async generator gives a list."""
+        result = function(*arguments)
+        if not isinstance(result, Awaitable | AsyncIterator):
+            return result
+        self._loop = self._loop or asyncio.new_event_loop()
+        if not _has_running_loop():
+            return self._loop.run_until_complete(_finish(result))
+        with ThreadPoolExecutor(1) as other_thread:  # as in a notebook
+            return other_thread.submit(self._loop.run_until_complete, _finish(result)).result()
+
+    def close(self) -> None:
+        if self._loop is not None:
+            self._loop.close()
 
 
 def call_and_wait(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function, and await its result if need be. An async generator gives a list."""
-    result = function(*arguments)
-    if not isinstance(result, Awaitable | AsyncIterator):
-        return result
-    if not hasattr(_of_thread, "kept"):
-        _of_thread.kept = _KeptLoop()
-    run = _of_thread.kept.loop.run_until_complete
-    if not _has_running_loop():
-        return run(_finish(result))
-    with ThreadPoolExecutor(1) as other_thread:  # as in a notebook
-        return other_thread.submit(run, _finish(result)).result()
+    """Make a single call as :class:`BlockingCaller` does."""
+    with closing(BlockingCaller()) as caller:
+        return caller.call(function, *arguments)
 
 
 def _has_running_loop() -> bool:

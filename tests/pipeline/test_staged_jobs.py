@@ -1,0 +1,128 @@
+"""Jobs of ``startup`` whose map has limits for its calls behave like any other."""
+
+import asyncio
+
+import pytest
+
+from map_reduce import JobHandle, Options, origin, reducers
+from map_reduce.errors import BadKeyError, BadPairError, FunctionError, MapError, ReduceError
+from map_reduce.testing import sequential, simulate
+
+LIMITED = Options(concurrency=4)
+LINES = ["b a", "", "c a b", "a"]
+
+
+def words(number, line):
+    return [(word, number) for word in line.split()]
+
+
+async def async_words(number, line):
+    await asyncio.sleep(0)
+    return words(number, line)
+
+
+async def yielded_words(number, line):
+    for pair in words(number, line):
+        yield pair
+
+
+def total(key, values):
+    return sum(values)
+
+
+@pytest.mark.parametrize(
+    ("map", "functions", "keywords"),
+    [
+        (async_words, (lambda key, values: values,), {"sort_values": lambda value: -value}),
+        (yielded_words, (reducers.count,), {}),
+        (async_words, (total, total), {}),
+        (async_words, ({"n": reducers.count, "most": reducers.max},), {"sort": True}),
+    ],
+)
+def test_results_are_those_of_a_sequential_run(server, map, functions, keywords):
+    expected = sequential(LINES, words, *functions, **keywords)
+    assert server.startup(LINES, map, *functions, **keywords).result() == expected
+    assert sequential(LINES, map, *functions, **keywords) == expected
+
+
+def test_the_simulator_takes_an_async_map():
+    assert simulate(LINES, async_words, total, seeds=[1]).result == {"a": 5, "b": 2, "c": 2}
+
+
+def test_its_user_sees_no_stages_and_each_record_once(server):
+    job = server.startup(LINES, async_words, total)
+    job.wait()
+    assert type(server.attach(job.id)) is JobHandle
+    assert (job.progress.stages, job.progress.records, job.name) == ((), 4, "async_words")
+
+
+def test_a_sort_calls_each_record_once(server, calls):
+    spread = calls.noting("map", lambda _, number: [(number * 7 % 300, "x" * 5000)])
+    job = server.startup(range(300), spread, reducers.count, sort=True, options=LIMITED)
+    assert list(job.result()) == list(range(300))
+    assert calls.count("map") == 300
+
+
+def test_workers_write_the_files(server, tmp_path):
+    job = server.startup(LINES, async_words, total, sort=True, save_as="text")
+    assert "".join(path.read_text() for path in job.save(tmp_path / "out")) == "a\t5\nb\t2\nc\t2\n"
+
+
+def test_map_gets_keys_and_origins(server, letters):
+    job = server.startup(letters, lambda n, _: [(n, origin())], reducers.first, options=LIMITED)
+    assert job.result() == {n: (str(letters), n) for n in range(3)}
+    chained = server.startup({"k": "a"}, async_words, reducers.first)
+    assert server.startup(chained, async_words, reducers.first).result() == {"k": "a"}
+
+
+@pytest.mark.parametrize(
+    ("result", "kind", "says"),
+    [
+        (lambda: 1 / 0, MapError, "ZeroDivisionError"),
+        (lambda: None, BadPairError, "did you forget return"),
+        (lambda: ["ab"], BadPairError, "instead of a (key, value) pair"),
+        (lambda: [([], 1)], BadKeyError, "use a tuple"),
+    ],
+)
+def test_errors_name_their_record(server, letters, result, kind, says):
+    job = server.startup(letters, lambda _, x: result() if x == "b" else [], total, options=LIMITED)
+    with pytest.raises(kind) as raised:
+        job.result()
+    assert says in str(raised.value)
+    assert f"in map, at line 1 of {letters} (counted from 0): 'b'\n" in str(raised.value)
+
+
+def test_bad_records_are_left_out_and_can_be_replayed(server):
+    async def parse(key, text):
+        return [(key, int(text))] if text else [([], 0)]
+
+    options = Options(on_bad_record="skip:2")
+    job = server.startup({"a": "1", "b": "two", "c": ""}, parse, total, options=options)
+    assert job.result() == {"a": 1}
+    assert [(bad.where, bad.record) for bad in job.skipped] == [
+        ("key 'b'", "'two'"),
+        ("key 'c'", "''"),
+    ]
+    with pytest.raises(ValueError, match="'two'"):
+        job.replay()
+
+
+def test_a_failed_reduce_can_be_replayed(server):
+    job = server.startup(LINES, async_words, lambda key, values: 1 / 0)
+    with pytest.raises(ReduceError, match="in reduce"):
+        job.result()
+    with pytest.raises(ZeroDivisionError):
+        job.replay()
+
+
+def test_an_estimate_makes_few_calls(server, calls):
+    map = calls.noting("map", words)
+    text = str(server.explain(["a"] * 6000, map, total, options=Options(rate="100/s")))
+    assert calls.count("map") == 8
+    assert "map was called for 8 of them" in text
+    assert "about 6,000; at its rate they take at least" in text
+
+
+def test_only_map_can_be_async(server):
+    with pytest.raises(FunctionError, match="reduce is an async function"):
+        server.startup(LINES, words, async_words)
