@@ -10,7 +10,7 @@ import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples"
-NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
+NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py") if path.stem != "embeddings")
 PIPELINES = ("clean_posts", "join_orders", "keywords", "log_sessions")
 """They take no arguments, and run in the top folder of a clone."""
 
@@ -64,6 +64,28 @@ def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
     assert done.stdout == ""
     assert f"{name}: no file 'no_such.txt'" in done.stderr
     assert "Traceback" not in done.stderr
+
+
+STAND_IN = """
+import numpy
+
+class SentenceTransformer:
+    def __init__(self, name):
+        self.vector = lambda text: [float("sea" in text or "ferry" in text)]
+
+    def encode(self, texts):
+        return numpy.array(self.vector(texts) if type(texts) is str else [*map(self.vector, texts)])
+"""
+
+
+def test_embeddings_with_a_stand_in_for_the_model(clone):
+    pytest.importorskip("numpy")
+    script = clone / "embeddings.py"
+    script.write_text((EXAMPLES / "embeddings.py").read_text())
+    (clone / "sentence_transformers.py").write_text(STAND_IN)
+    env = {**os.environ, "PYTHONPATH": str(REPOSITORY)}
+    printed = subprocess.check_output([sys.executable, script], cwd=clone, env=env, timeout=60)
+    assert [line[:4] for line in printed.splitlines()] == [b"1.00"] * 3
 
 
 def test_word_count_of_several_files(tmp_path):

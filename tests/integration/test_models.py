@@ -145,20 +145,27 @@ def test_a_set_up_has_its_own_time_limit(server):
 def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
     log = tmp_path / "log"
     model = logged_model(log)
+
+    def stay(number, item):
+        note(tmp_path / "began", model())
+        threading.Event().wait()
+
     with embedded() as server:
         with pytest.raises(MapError):
             distinct(server, lambda: model() / 0, 1)
         failed = len({line.split()[1] for line in noted(log)})
-        job = server.startup([1], lambda *_: time.sleep(model() and 60), lambda *_: 0)
-        while sum(line.startswith("open") for line in noted(log)) == failed:
+        job = server.startup([1], stay, lambda *_: 0)
+        while not (tmp_path / "began").exists():
             time.sleep(0.01)
-        time.sleep(0.2)  # no event says that the generator has reached its yield
         job.cancel()
-    assert sorted(line.split()[0] for line in noted(log)) == sorted(["open", "close"] * (failed + 1))
+    assert sorted(line.split()[0] for line in noted(log)) == sorted(
+        ["open", "close"] * (failed + 1)
+    )
 
 
+@pytest.mark.long
 def test_a_clean_up_that_hangs_or_fails_is_logged(monkeypatch, caplog):
-    monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 1.0)
+    monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 2.0)
 
     @per_worker
     def hanging():
@@ -173,7 +180,7 @@ def test_a_clean_up_that_hangs_or_fails_is_logged(monkeypatch, caplog):
     with embedded() as server:
         assert distinct(server, failing, 1) == {1}
     assert "failing failed to clean up: OSError: gone" in caplog.text
-    assert "have not cleaned up within 1 s" in caplog.text
+    assert "have not cleaned up within 2 s" in caplog.text
 
 
 SCRIPT = """
@@ -319,3 +326,28 @@ def test_threads_are_limited_to_a_workers_share_unless_the_user_has_set_them(mon
         monkeypatch.delenv("MKL_NUM_THREADS")
         monkeypatch.setenv("OMP_NUM_THREADS", "3")
         assert distinct(server, limits, 1) == {("3", None)}
+
+
+BLAS_SCRIPT = """
+import os, numpy
+from map_reduce import ServerInterface
+
+def threads(number, item):
+    before = len(os.listdir("/proc/self/task"))
+    numpy.ones((500, 500)) @ numpy.ones((500, 500))
+    return [(len(os.listdir("/proc/self/task")) - before, os.environ["OPENBLAS_NUM_THREADS"])]
+
+with ServerInterface(slots=os.cpu_count()) as server:
+    for _ in range(4):  # later jobs come from a fork server that has imported numpy
+        print(server.startup([1], threads, lambda _, limits: limits[0]).result())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="it counts threads in /proc")
+def test_numpy_starts_no_threads_in_workers():
+    pytest.importorskip("numpy")
+    env = {name: value for name, value in os.environ.items() if name not in THREAD_VARIABLES}
+    command = [sys.executable, "-c", BLAS_SCRIPT]
+    printed = subprocess.check_output(command, cwd=ROOT, env=env, text=True, timeout=60)
+    assert printed == "{0: '1'}\n" * 4

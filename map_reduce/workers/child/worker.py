@@ -103,8 +103,8 @@ LONG_IMPORT_S = 0.05
 """If loading a job's functions takes more processor time, most of it is spent on imports. Then the
 process reports which modules they were."""
 
-CLEAN_UP_SIGNAL = signal.SIGURG
-"""Programs hardly use it, and it is ignored by default."""
+CLEAN_UP_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGWINCH)
+"""A signal that programs hardly use."""
 
 _READER = worker_frame_reader()
 """Created at import, and so in the fork server, for all worker processes."""
