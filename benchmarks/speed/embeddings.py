@@ -14,6 +14,7 @@ import multiprocessing
 import os
 import random
 import sys
+from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Any
 
@@ -21,14 +22,14 @@ from lib import measure
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 BATCH = 64
-WORDS = "the ship left harbour at dawn while rain fell on quiet streets and markets opened".split()
+WORDS = "the ship left harbour at dawn while rain fell on quiet streets and markets opened"
 
 _pool_model: Any = None
 
 
 def make_texts(count: int) -> list[str]:
     draw = random.Random(1)
-    return [" ".join(draw.choices(WORDS, k=draw.randint(8, 40))) for _ in range(count)]
+    return [" ".join(draw.choices(WORDS.split(), k=draw.randint(8, 40))) for _ in range(count)]
 
 
 def load_model() -> Any:
@@ -56,7 +57,7 @@ def with_pool(texts: list[str]) -> list[Any]:
 def with_map_reduce(texts: list[str]) -> list[Any]:
     from map_reduce import ServerInterface, per_worker
 
-    model = per_worker(load_model)
+    model: Callable[[], Any] = per_worker(load_model)
     with ServerInterface("embedded", quiet=True) as server:
         vectors = server.read(texts).map_batches(lambda batch: model().encode(batch), size=BATCH)
         return vectors.collect()

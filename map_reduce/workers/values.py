@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -195,7 +195,7 @@ def _set_up(value: _Value) -> None:
             value.keep(made)
 
 
-def _finish(value: _Value, generator: Generator[Any, None, Any]) -> None:
+def _finish(value: _Value, generator: Iterator[Any]) -> None:
     with value.cleaning_up():
         _check_ended(next(generator, _NONE))
 

@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -21,6 +20,10 @@ from map_reduce.util.machine import find_gpus, processors
 from map_reduce.workers.pool import idle
 
 ROOT = Path(__file__).parents[2]
+
+
+def pause(seconds):
+    threading.Event().wait(seconds)
 
 
 def note(path, text):
@@ -48,7 +51,7 @@ def embedded(slots=2):
 
 def distinct(server, function, items=200, **options):
     def map_item(number, item):
-        time.sleep(0.001)
+        pause(0.001)
         return [(function(), 1)]
 
     job = server.startup(range(items), map_item, lambda *_: 0, options=Options(**options))
@@ -68,7 +71,7 @@ def test_a_value_lasts_for_all_tasks_and_stages_and_is_cleaned_up(tmp_path, monk
 def test_threads_share_one_set_up_and_the_scripts_value_stays_there(server):
     @per_worker
     def model():
-        time.sleep(0.05)
+        pause(0.05)
         return os.getpid(), threading.Lock()
 
     def use():
@@ -115,7 +118,9 @@ def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
     def use(item):
         try:
             return model()
-        except FunctionError if is_caught else ():
+        except FunctionError:
+            if not is_caught:
+                raise
             return None
 
     options = Options(on_bad_record="skip:100%", workers_per_node=1)
@@ -130,7 +135,7 @@ def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
 def test_a_set_up_has_its_own_time_limit(server):
     @per_worker
     def slow():
-        time.sleep(1.5)
+        pause(1.5)
         return 1
 
     @per_worker(timeout_s=0.1)
@@ -156,7 +161,7 @@ def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
         failed = len({line.split()[1] for line in noted(log)})
         job = server.startup([1], stay, lambda *_: 0)
         while not (tmp_path / "began").exists():
-            time.sleep(0.01)
+            pause(0.01)
         job.cancel()
     assert sorted(line.split()[0] for line in noted(log)) == sorted(
         ["open", "close"] * (failed + 1)
@@ -265,7 +270,7 @@ def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
         for name in names:
             (tmp_path / name).touch(exist_ok=False)
         yield tuple(names)
-        time.sleep(0.05)
+        pause(0.05)
         for name in names:
             (tmp_path / name).unlink()
 
@@ -351,3 +356,13 @@ def test_numpy_starts_no_threads_in_workers():
     command = [sys.executable, "-c", BLAS_SCRIPT]
     printed = subprocess.check_output(command, cwd=ROOT, env=env, text=True, timeout=60)
     assert printed == "{0: '1'}\n" * 4
+
+
+@pytest.mark.long
+def test_on_an_engine_values_are_cleaned_up_and_limits_are_refused(tmp_path):
+    model = logged_model(tmp_path / "log")
+    with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:
+        (pid,) = distinct(server, model, 40)
+        with pytest.raises(ConfigError, match="on an engine"):
+            distinct(server, model, workers_per_node=1)
+    assert noted(tmp_path / "log") == [f"open {pid}", f"close {pid}"]
