@@ -146,7 +146,8 @@ class JobReport(msgspec.Struct, frozen=True):
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
             f"{self.speed_up:.2f} × one core "
             f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
-            f"{sizes}; {self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
+            f"{sizes}; {_format_count(self.attempts, 'attempt')} at "
+            f"{_format_count(self.tasks, 'task')}, {repeated}"
             f"{f'; cache: {self.cache}' if self.cache else ''}"
         )
 

@@ -181,6 +181,8 @@ def describe_record(
 ) -> str:
     """Describe record number ``index`` of a batch, as in "line 17 of a.txt".
 
+    Lines are counted from 1, as in an editor. Other records have the numbers that map gets.
+
     Args:
         without_reading: do not read the file to find the true line number.
     """
@@ -188,11 +190,12 @@ def describe_record(
     if path:
         if not batch.unit:
             return path
+        first = 1 if batch.unit == "line" else 0
         if type(batch.values) is list and type(batch.values[index]) is UnreadableInput:
-            return f"{path}, from {batch.unit} {key} on" if key else path
+            return f"{path}, from {batch.unit} {first + key} on" if key else path
         if without_reading or is_numbered(split) or lines_before(split) is None:
-            return f"{batch.unit} {key} of {_describe_line_base(split, path)}"
-        return f"{batch.unit} {record_key(split, batch, index)} of {path}"
+            return f"{batch.unit} {first + key} of {_describe_line_base(split, path)}"
+        return f"{batch.unit} {first + record_key(split, batch, index)} of {path}"
     if batch.unit == KEY_UNIT:
         return f"key {format_value(batch.values[index].key)}"
     return f"key {format_value(key)}" if is_keyed(split) else f"item {key}"

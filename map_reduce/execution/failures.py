@@ -5,7 +5,7 @@ User code can raise anything anywhere. So the inner code wraps every such error 
 ``attempt.run_attempt`` turns it into a :class:`~map_reduce.messages.Failure`::
 
     ZeroDivisionError: division by zero
-      in map, at line 17 of /data/a.txt (counted from 0): 'a,b,c…'
+      in map, at line 17 of /data/a.txt: 'a,b,c…'
       on node 127.0.0.1:9000, map task 3, attempt 1
       File "job.py", line 12, in map
         return 1 / 0
@@ -22,6 +22,8 @@ from traceback import clear_frames
 from types import NoneType
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce.errors import (
     BadRecordsError,
     CombineError,
@@ -29,6 +31,7 @@ from map_reduce.errors import (
     FunctionError,
     InputMissingError,
     MapReduceError,
+    ReduceError,
     shortened,
 )
 from map_reduce.execution.error_text import (
@@ -174,6 +177,8 @@ class UserCodeFailure(Exception):
         lines = [self.headline or format_error(error)]
         if self.where:
             lines.append(f"  {self.where}")
+        if self.kind is ReduceError and attempt.phase == "map":  # a small job has only this task
+            attempt = replace(attempt, phase="map and reduce")
         lines.append(f"  {format_attempt(node, attempt)}")
         lines += [f"  {text}" for text in (advice, PROCESS.explain(error)) if text]
         if error is not None:

@@ -115,7 +115,7 @@ def detect_header(
         raise InputUnreadableError(
             f"{path!r} is not CSV but {description}: {shortened(line.strip())!r}. {advice}"
         )
-    where = f"line {number} of {path!r}"
+    where = f"line {number + 1} of {path!r}"
     sample = [
         decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
         for data, _ in islice(pieces_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
@@ -141,7 +141,7 @@ def detect_header(
     size_bytes, lines = sum(line_sizes), len(line_sizes)
     if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
         below = zip(count(lines), sample[lines - number :])
-        _check_no_title(columns[0], below, separator, f"{where} (counted from 0)")
+        _check_no_title(columns[0], below, separator, where)
     detected = msgspec.structs.replace(
         rows,
         separator=separator,
@@ -194,9 +194,9 @@ def _check_no_title(
             number, signs = rows[0]
             raise InputUnreadableError(
                 f"{where} names one column, {shortened(name)!r}, but the rows below have "
-                f"{signs + 1}, separated by {sign!r}. If this line is a title, and line {number} "
-                f"names the columns, pass Csv(…, skip_lines={number}) or --skip-lines {number}; if "
-                f"there is only one column, pass separator={separator!r}"
+                f"{signs + 1}, separated by {sign!r}. If this line is a title, and line "
+                f"{number + 1} names the columns, pass Csv(…, skip_lines={number}) or --skip-lines "
+                f"{number}; if there is only one column, pass separator={separator!r}"
             )
     for sign in _UNUSUAL_SEPARATORS:
         signs = name.count(sign)

@@ -200,7 +200,7 @@ class CsvReader:
         if pending:
             bound = f" in {ROW_BYTES_MAX >> 20} MiB or {ROW_LINES_MAX} lines" if is_endless else ""
             raise InputUnreadableError(
-                f"line {first} of {self._lines.path} (counted from 0) has a quoted field without "
+                f"line {first + 1} of {self._lines.path} has a quoted field without "
                 f"an end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_ADVICE}; "
                 'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
@@ -386,7 +386,7 @@ def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
     counter(STRAY_QUOTES).add()
     try:
         warnings.warn(
-            f"quotes make one row of lines {first_line} to {last_line} of {path} (counted from 0), "
+            f"quotes make one row of lines {first_line + 1} to {last_line + 1} of {path}, "
             f"which look like rows of their own. {NO_QUOTES_ADVICE}",
             stacklevel=1,
         )

@@ -82,7 +82,7 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
         rival = usual
     other = rival if usual is best else best
     problem = (
-        f"the columns from line {number} of {path!r} on may be separated by {best.sign!r} or "
+        f"the columns from line {number + 1} of {path!r} on may be separated by {best.sign!r} or "
         f"{rival.sign!r}: {shortened(sample[0].strip())!r}"
     )
     advice = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"

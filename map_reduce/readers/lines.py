@@ -175,9 +175,7 @@ def bad_record(lines: Lines, number: int, data: str, reason: str) -> Undecodable
     """
     if lines.keep_bad:
         return Undecodable(data, reason)
-    raise InputUnreadableError(
-        f"line {number} of {lines.path} (counted from 0), {shortened(data)!r}, {reason}"
-    )
+    raise InputUnreadableError(f"line {number + 1} of {lines.path}, {shortened(data)!r}, {reason}")
 
 
 def _cut_at_characters(pieces: Iterable[PieceAt], width: int) -> Iterator[PieceAt]:

@@ -31,12 +31,12 @@ def warning_for(path: Path, kind: type[Files] = Csv, **how: Any) -> str:
 @pytest.mark.parametrize(
     ("text", "how", "says"),
     [
-        (f"city,amount,days\n,EUR,\n{ROWS}", {}, "line 1 .*units.*'EUR'.*skip_lines=2"),
-        (f"city,amount,days\n-,$,[d]\n{ROWS}", {}, "line 1 .*units.*skip_lines=2"),
+        (f"city,amount,days\n,EUR,\n{ROWS}", {}, "line 2 .*units.*'EUR'.*skip_lines=2"),
+        (f"city,amount,days\n-,$,[d]\n{ROWS}", {}, "line 2 .*units.*skip_lines=2"),
         (f"city,amount,days\n{ROWS}Total:,19.50,4\n", {}, r"row\['city'\] == 'Total:'"),
         ("city;amount\na;1,5\nb;2\nSUMME;3,5\n", {}, r"row\['city'\] == 'SUMME'"),
         (f"{ROWS}Total,19.50,4\n", {"header": False}, r"row\[0\] == 'Total'"),
-        (f"Place,,X\ncity,amount,days\n{ROWS}", {}, "line 1 .*amount, days.*skip_lines=1"),
+        (f"Place,,X\ncity,amount,days\n{ROWS}", {}, "line 2 .*amount, days.*skip_lines=1"),
         (f"Bath,1.50,2\n{ROWS}", {}, "names of the columns .*'Bath, 1.50, 2'.*header=False"),
         ("City,X\na,1\nb,2\n", {"header": ["city", "x"]}, "repeats the names.*skip_lines=1"),
     ],

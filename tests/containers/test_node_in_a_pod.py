@@ -93,7 +93,7 @@ def test_a_worker_that_fills_the_container_is_ended_before_the_kernel_ends_all(i
     output = docker("run", "--rm", *command)
     expected = "when the 384 MiB that this node's container or service can use were nearly full"
     assert expected in output
-    assert "near line 9 of" in output or "at line" in output
+    assert "near line 10 of" in output or "at line" in output
     assert "\noom_kill 0" in output
 
 

@@ -55,7 +55,7 @@ def inverse(number: int) -> float:
 
 
 def failure(error: BaseException, advice: str = "") -> Failure:
-    where = "in map, at line 17 of /data/a: b.txt (counted from 0): '0'"
+    where = "in map, at line 18 of /data/a: b.txt: '0'"
     attempt = AttemptId("0" * 64, "map", 3, 0, 1)
     return UserCodeFailure(MapError, where, original=error).failure(
         attempt, "10.0.0.1:9000", advice
@@ -69,7 +69,7 @@ def test_a_failure_message_is_parsed_into_its_parts() -> None:
     again = "The same has happened in attempt 1 on 10.0.0.2:9000, so it was not tried again."
     shown = failure_view(Failure(reported.kind, f"{reported.message}\n{again}"))
     assert shown["what"] == "ZeroDivisionError: division by zero"
-    assert shown["where"] == "in map, at line 17 of /data/a: b.txt (counted from 0): '0'"
+    assert shown["where"] == "in map, at line 18 of /data/a: b.txt: '0'"
     assert shown["on"] == "on node 10.0.0.1:9000, map task 3, attempt 1"
     assert shown["notes"] == ["an advice"]
     assert shown["tries"] == again

@@ -185,12 +185,12 @@ def test_lines_that_cannot_be_decoded(tmp_path: Path) -> None:
     assert seen[-4:] == [(10, "gut"), (11, "schön"), (12, ""), (15, "ende")]
     assert told(outcome).skipped == (
         BadRecord(
-            f"line 13 of {path}",
+            f"line 14 of {path}",
             r"b'sch\xf6n'",
             "not utf-8: byte 0xf6 at offset 3 of the line: invalid start byte",
         ),
         BadRecord(
-            f"line 14 of {path}",
+            f"line 15 of {path}",
             r"b'\xff'",
             "not utf-8: byte 0xff at offset 0 of the line: invalid start byte",
         ),

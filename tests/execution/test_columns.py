@@ -310,10 +310,10 @@ def test_only_unusual_rows_are_mapped(mapped, tmp_path, rows, line, key, value):
 def test_a_bad_row_among_plain_ones_is_named_or_skipped(mapped, tmp_path):
     (tmp_path / "a").write_text("city,price\n" + "Oslo,1\n" * 500 + "Rome,free\n" + "Oslo,1\n" * 9)
     split, function = split_of(tmp_path / "a", Rows("csv")), maps.fields("city", number="price")
-    assert "line 501 of" in str(run(function, reducers.sum, split))
+    assert "line 502 of" in str(run(function, reducers.sum, split))
     results, records, tally = run(function, reducers.sum, split, skips=True)
     assert (results, records) == (["('Oslo', 509)"], 510)
-    assert "line 501 of" in str(tally)
+    assert "line 502 of" in str(tally)
     assert {row["city"] for row in mapped} == {"Rome"}
 
 

@@ -164,7 +164,7 @@ def test_names_of_records(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_text("0\na\nb\n")
     for split, name in (
-        (file_split(path, 2, first_line=16), f"line 17 of {path}"),
+        (file_split(path, 2, first_line=16), f"line 18 of {path}"),
         (items_split(["a", "b"], 2), "item 3"),
         (items_split([("w", 1), ("x", 1)], keyed=True), "key 'x'"),
     ):

@@ -59,7 +59,7 @@ def test_the_tracker_names_the_current_record(
     functions = LoadedFunctions(map, reduce, None)
     assert (tracker.records, tracker.bytes_in, tracker.current) == (0, 0, "")
     attempt(WholeWork(file_split(path, first_line=7)), functions, tmp_path / "o", tracker=tracker)
-    mapped = [(n + 1, 2 * (n + 1), f"line {n + 7} of {path}") for n in range(5)]
+    mapped = [(n + 1, 2 * (n + 1), f"line {n + 8} of {path}") for n in range(5)]
     assert seen == [
         *(entry for entry in mapped for _ in range(2)),
         *((n + 1, f"key '{key}'") for n, key in enumerate("abcde")),

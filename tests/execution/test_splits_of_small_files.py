@@ -73,7 +73,7 @@ def test_lines_are_numbered_in_each_file_and_found_again_in_the_split(
         split = split_of(paths, encoding=encoding, compression=compression)
         found = list(read_batches(split, None, keep_bad=keep_bad))
         expected = [
-            (f"line {number} of {path}", number, line)
+            (f"line {number + 1} of {path}", number, line)
             for path, text in zip(paths, contents, strict=True)
             for number, line in enumerate(lines_of(text))
         ]
@@ -193,7 +193,7 @@ def test_a_bad_record_is_named_by_its_file_and_line(
     skipping = ANY if skips else None
     work = MapWork(split_of(three), 2)
     outcome, _ = attempt(work, functions, tmp_path / "o", None, tracker, careful, skipping)
-    where = f"line 1 of {three[1]}"
+    where = f"line 2 of {three[1]}"
     if skips:
         assert not isinstance(outcome, Failed)
         [bad] = outcome.tally.skipped  # type: ignore[union-attr]
@@ -217,7 +217,7 @@ def test_a_file_that_is_mapped_a_few_lines_at_a_time(tmp_path: Path, at: int) ->
     functions = LoadedFunctions(invert, lambda key, values: sum(values), None)
     outcome, _ = attempt(MapWork(split_of(paths), 2), functions, tmp_path / "o")
     assert isinstance(outcome, Failed)
-    assert f"line {at} of {paths[1]} (counted from 0)" in outcome.failure.message
+    assert f"line {at + 1} of {paths[1]}" in outcome.failure.message
     assert outcome.suspect is not None
     assert outcome.suspect.position == 9 + at
 
@@ -234,7 +234,7 @@ def test_the_current_line_is_known_at_any_time(three: list[Path], tmp_path: Path
     attempt(WholeWork(split_of(three)), functions, tmp_path / "o", None, tracker)
     a, b, c = three
     assert seen == [
-        (f"line {number} of {path}", count)
+        (f"line {number + 1} of {path}", count)
         for count, (number, path) in enumerate(
             [(0, a), (1, a), (0, b), (1, b), (2, b), (0, c), (1, c)], 1
         )
@@ -242,9 +242,9 @@ def test_the_current_line_is_known_at_any_time(three: list[Path], tmp_path: Path
 
 
 def test_a_suspect_line_is_skipped_in_its_own_file_only(three: list[Path], tmp_path: Path) -> None:
-    """Line 1 is in each of them; that of the second file is left out, by its position."""
+    """Line 2 is in each of them; that of the second file is left out, by its position."""
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values[0], None)
-    bad = BadRecord(f"line 1 of {three[1]}", "", "died")
+    bad = BadRecord(f"line 2 of {three[1]}", "", "died")
     skipping = Skipping(-1, (Suspect("map", 3, bad),))
     work = WholeWork(split_of(three))
     outcome, path = attempt(work, functions, tmp_path / "o", careful=True, skipping=skipping)
@@ -261,9 +261,9 @@ def test_lines_that_cannot_be_decoded_are_left_out_of_their_files(tmp_path: Path
     assert isinstance(outcome, ReduceOutput)
     assert dict(results_of(outcome, path)) == {"a": 0, "b": 0, "c": 1}
     assert [(bad.where, bad.record) for bad in outcome.tally.skipped] == [
-        (f"line 1 of {paths[0]}", r"b'\xff'"),
-        (f"line 0 of {paths[2]}", r"b'\xfe'"),
-        (f"line 2 of {paths[2]}", r"b'\xfd'"),
+        (f"line 2 of {paths[0]}", r"b'\xff'"),
+        (f"line 1 of {paths[2]}", r"b'\xfe'"),
+        (f"line 3 of {paths[2]}", r"b'\xfd'"),
     ]
     assert outcome.counts.records_in == 6
     assert outcome.counts.bytes_in == get_split_bytes(split_of(paths))
@@ -279,4 +279,4 @@ def test_keys_that_have_no_order_are_traced_to_their_files(
     outcome, _ = attempt(MapWork(split_of(three), 2), functions, tmp_path / "o")
     assert isinstance(outcome, Failed)
     assert outcome.failure.kind == "BadKeyError"
-    assert f"1 is from line 1 of {three[2]} ('seven')" in outcome.failure.message
+    assert f"1 is from line 2 of {three[2]} ('seven')" in outcome.failure.message

@@ -47,7 +47,7 @@ def test_an_exception_in_map_in_full(tmp_path: Path) -> None:
         "ZeroDivisionError: integer division or modulo by zero"
         if sys.version_info < (3, 14)
         else "ZeroDivisionError: division by zero",
-        f"  in map, at line 2 of {path} (counted from 0): '  '",
+        f"  in map, at line 3 of {path}: '  '",
         "  on node 127.0.0.1:9000, map task 3, attempt 1",
         f'  File "{__file__}", line {first + 4}, in map',
         "    return [(line, inner(line.strip()))]",

@@ -88,7 +88,7 @@ def test_retries_do_not_multiply_with_attempts_and_the_error_names_its_line(
 ):
     service.answer = lambda number, count: number == 17 and 503
     (path := tmp_path / "numbers.txt").write_text("".join(f"{number}\n" for number in range(40)))
-    with pytest.raises(MapError, match=r"(?s)HTTP Error 503.*line 17 of .*numbers.txt") as caught:
+    with pytest.raises(MapError, match=r"(?s)HTTP Error 503.*line 18 of .*numbers.txt") as caught:
         server.read(path).map(int).map(client_of(service), concurrency=8, retry=QUICK).collect()
     assert isinstance(caught.value, HTTPError)
     assert caught.value.code == 503

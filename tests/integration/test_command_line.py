@@ -151,7 +151,7 @@ def test_run_skips_bad_records_and_prints_the_counters(folder):
     assert "numbers.txt: 'three': ValueError: invalid literal" in done.stderr
     done = call(*arguments, folder=folder)
     assert done.returncode == 1
-    assert "line 2 of" in done.stderr
+    assert "line 3 of" in done.stderr
     again, left_out = done.stderr.splitlines()[-2:]
     assert left_out.endswith(": --on-bad-record skip:10")
     again = call("replay", *again.split("map-reduce replay ")[1].split()[:1], folder=folder)

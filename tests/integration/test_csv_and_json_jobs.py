@@ -42,13 +42,13 @@ def test_a_table_in_the_ring(server: ServerInterface, sales: Path) -> None:
 def test_a_bad_row_is_named_or_left_out(server: ServerInterface, tmp_path: Path) -> None:
     path = tmp_path / "sales.csv"
     path.write_text("city,amount\nRome,1\nOslo,none\nOslo,2,3\nRome,4\n")
-    with pytest.raises(MapError, match=r"line 2 of .*sales.csv \(counted from 0\)"):
+    with pytest.raises(MapError, match=r"line 3 of .*sales.csv"):
         server.startup(
             Csv(path, header=["city", "amount", "x"], skip_lines=1), amount, max
         ).result()
     job = server.startup(Csv(path), amount, reducers.sum, options=Options(on_bad_record="skip:2"))
     assert job.result() == {"Rome": 5}
-    assert [where.partition(" of ")[0] for where, _, _ in job.skipped] == ["line 2", "line 3"]
+    assert [where.partition(" of ")[0] for where, _, _ in job.skipped] == ["line 3", "line 4"]
 
 
 def test_json_lines(server: ServerInterface, tmp_path: Path) -> None:

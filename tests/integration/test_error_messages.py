@@ -132,7 +132,7 @@ def test_an_exception_in_map_names_file_and_line(server, tmp_path):
     text = fails(server, MapError, path, invert, total)
     fails(server, ZeroDivisionError, path, invert, total)  # it is also of its original type
     assert "division by zero" in text
-    assert f"line 2 of {path}" in text
+    assert f"line 3 of {path}" in text
     assert "'0'" in text
     assert "node embedded" in text
     assert "attempt 1" in text
@@ -144,7 +144,7 @@ def test_a_line_of_a_large_file_is_named_by_its_number(server, tmp_path, monkeyp
     path = tmp_path / "numbers.txt"
     path.write_text("1000000\n" * 400_000 + "0\n")  # several parts, whose lines nobody has counted
     invert = lambda n, line: [("sum", 1 / int(line))]  # noqa: E731
-    assert f"line 400000 of {path} (counted from 0)" in fails(server, MapError, path, invert, total)
+    assert f"line 400001 of {path}" in fails(server, MapError, path, invert, total)
 
 
 def test_an_exception_in_reduce_names_the_key(server):

@@ -165,7 +165,7 @@ def test_errors_name_the_line_and_keep_their_type(run, tmp_path):
         run(programs.Fails, str(path))
     assert isinstance(raised.value, MapError)
     assert isinstance(raised.value, StepFailedException)
-    assert f"line 1 of {path}" in str(raised.value)
+    assert f"line 2 of {path}" in str(raised.value)
 
 
 def test_a_command_that_fails_is_reported_with_its_output(run, texts):

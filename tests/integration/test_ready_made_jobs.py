@@ -86,7 +86,7 @@ def test_a_line_without_the_field_is_named_or_left_out(
     path.write_text("a 1\n\nb\nc 3\n")
     with pytest.raises(MapError, match="the line ends after field 1") as raised:
         server.startup(path, maps.fields(2), reducers.count).result()
-    assert "line 2 of" in str(raised.value)
+    assert "line 3 of" in str(raised.value)
     job = server.startup(
         path, maps.fields(2), reducers.count, options=Options(on_bad_record="skip:1")
     )

@@ -121,7 +121,7 @@ def test_an_error_of_a_worker_reveals_no_credentials(
     files = Files(address, storage_options=s3.options)
     job = here.startup(files, first, reducers.sum, options=Options(on_bad_record="skip:1"))
     assert job.result() == {"odd": 1, "broken": 1}
-    assert [bad.where for bad in job.skipped] == [f"line 2 of {address}"]
+    assert [bad.where for bad in job.skipped] == [f"line 3 of {address}"]
     assert SECRET not in repr(job.skipped) + str(job.explain()) + str(job.report)
 
 

@@ -138,11 +138,11 @@ def test_a_line_that_ends_its_process_is_left_out_of_one_of_many_files(server, t
     assert handle.result(WAIT_S) == {"a": 0, "b": 30, "c": 56, "d": 90}
     assert handle.report.tasks < 30
     assert {bad.where for bad in handle.skipped} == {
-        f"line 2 of {paths[13]}",
-        f"line 2 of {paths[17]}",
+        f"line 3 of {paths[13]}",
+        f"line 3 of {paths[17]}",
     }
     paths[13].unlink()
-    with pytest.raises(MapError, match=f"line 2 of {paths[17]}"):
+    with pytest.raises(MapError, match=f"line 3 of {paths[17]}"):
         server.startup(f"{tmp_path}/*.txt", deeds, sum_of).result(WAIT_S)
 
 
@@ -194,7 +194,7 @@ def test_lines_of_a_file_that_cannot_be_decoded(server, tmp_path):
     handle = server.startup(path, numbered, sum_of, options=Options(on_bad_record="skip:1"))
     assert handle.result(WAIT_S) == {"one": 0, "three": 2}
     assert [(bad.where, bad.record) for bad in handle.skipped] == [
-        (f"line 1 of {path}", r"b'tw\xf6'")
+        (f"line 2 of {path}", r"b'tw\xf6'")
     ]
 
 

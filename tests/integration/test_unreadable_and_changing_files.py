@@ -69,7 +69,7 @@ def test_unreadable_files_are_skipped_and_listed(
     skipped = sorted((os.path.basename(where), error) for where, _, error in job.skipped)
     assert [name for name, _ in skipped] == [
         "40.log",
-        "41.log, from line 3 on",
+        "41.log, from line 4 on",
         "42.log",
         "4\\xff.log",
     ]

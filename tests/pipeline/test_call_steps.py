@@ -101,7 +101,7 @@ def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
     path = tmp_path / "numbers.txt"
     path.write_text("1\ntwo\n")
     job = read(path).map(parse).start()
-    with pytest.raises(MapError, match=r"step 1, map\(parse\) at .*, at line 1 of .*numbers\.txt"):
+    with pytest.raises(MapError, match=r"step 1, map\(parse\) at .*, at line 2 of .*numbers\.txt"):
         job.result()
     with pytest.raises(ValueError, match="'two'"):
         job.replay()

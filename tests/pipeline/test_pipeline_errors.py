@@ -66,7 +66,7 @@ def test_an_error_names_step_and_line_and_can_be_replayed(read, letters, step, b
     handle = build(read(letters)).start()
     with pytest.raises(LookupError) as info:
         handle.result()
-    line = re.escape(f"at line 1 of {letters} (counted from 0): 'b'")
+    line = re.escape(f"at line 2 of {letters}: 'b'")
     assert re.search(rf"in step {step}\(refuse_b\) {HERE}, {line}\n", str(info.value))
     with pytest.raises(LookupError, match=r"^no b$"):
         handle.replay()
@@ -75,7 +75,7 @@ def test_an_error_names_step_and_line_and_can_be_replayed(read, letters, step, b
 @pytest.mark.parametrize(("size", "last"), [(2, 1), (1000, 2)])
 def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
     text = error_of(read(letters).map_batches(refuse_b, size=size))
-    assert f"at the batch that ends with line {last} of {letters}" in text
+    assert f"at the batch that ends with line {last + 1} of {letters}" in text
     assert "the step got ['a', 'b'" in text
 
 
@@ -87,7 +87,7 @@ def test_an_error_after_a_shuffle_names_the_key(read, letters):
 
 
 def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters, tmp_path):
-    with pytest.raises(MapReduceError, match=rf"in save\('jsonl'\) {HERE}, at line 0 of "):
+    with pytest.raises(MapReduceError, match=rf"in save\('jsonl'\) {HERE}, at line 1 of "):
         read(letters).map(lambda _: object()).save(tmp_path / "out")
     assert not list(tmp_path.glob("out/*"))
 
@@ -138,7 +138,7 @@ def test_a_function_that_cannot_be_sent_is_named(read):
 @pytest.mark.parametrize(
     ("place", "build"),
     [
-        (r"line 1 of \S+, in step 2, map", lambda lines: lines.map(str).map(crash_at_b).map(str)),
+        (r"line 2 of \S+, in step 2, map", lambda lines: lines.map(str).map(crash_at_b).map(str)),
         (r"key 'b', in step 2, map", lambda lines: lines.group_by(str).map(crash_at_b)),
         (
             r"key 'b', in step 2, reduce_by_key",
@@ -154,7 +154,7 @@ def test_a_crash_names_its_step(read, letters, place, build):
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=0.2))
     text = error_of(lines.map(str).map(lambda _: threading.Event().wait()), TaskTimeoutError)
-    assert f"line 0 of {letters}, in step 2, map(lambda)" in text
+    assert f"line 1 of {letters}, in step 2, map(lambda)" in text
 
 
 @pytest.mark.parametrize(

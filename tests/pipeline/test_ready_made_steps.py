@@ -41,7 +41,7 @@ def test_maps_of_text(read, tmp_path):
 
 
 def test_an_error_names_the_step_and_the_line(sales):
-    with pytest.raises(MapError, match=r"(?s)map\(fields\('city', number='shop'\)\).*line 1 of"):
+    with pytest.raises(MapError, match=r"(?s)map\(fields\('city', number='shop'\)\).*line 2 of"):
         sales.map(maps.fields("city", number="shop")).reduce_by_key(reducers.sum).collect()
     with pytest.raises(FunctionError, match=r"write flat_map\(words\)"):
         sales.map(maps.words)

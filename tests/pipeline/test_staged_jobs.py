@@ -91,7 +91,7 @@ def test_errors_name_their_record(server, letters, result, kind, says):
     with pytest.raises(kind) as raised:
         job.result()
     assert says in str(raised.value)
-    assert f"in map, at line 1 of {letters} (counted from 0): 'b'\n" in str(raised.value)
+    assert f"in map, at line 2 of {letters}: 'b'\n" in str(raised.value)
 
 
 def test_bad_records_are_left_out_and_can_be_replayed(server):

@@ -121,8 +121,8 @@ def test_members_of_archives(tmp_path: Path, pack: Callable[[dict[str, bytes]], 
     [split] = plan_file_splits(describe_input(path), 2).splits
     found = [(batch, describe_record(split, batch, 0)) for batch in read_batches(split, None)]
     assert [name for _, name in found] == [
-        f"line 0 of {path}/jan/a.log",
-        f"line 0 of {path}/feb.log.gz",
+        f"line 1 of {path}/jan/a.log",
+        f"line 1 of {path}/feb.log.gz",
     ]
     assert [position for batch, _ in found for position in batch.positions] == [0, 1, 2]
 

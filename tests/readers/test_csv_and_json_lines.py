@@ -166,22 +166,22 @@ def test_tables_as_people_save_them(
     ("text", "says"),
     [
         ("name^city\nann^Rome\nbob^\n", r"names one column, 'name\^city'\. If '\^' separates"),
-        ("Sales 2024\nname,city\nann,Rome\n", r"line 0 of .*a\.csv.*title.*skip_lines=1"),
-        ("Sales,,\n,,\nname,city,x\nann,Rome,y\n", r"line 0 of .*a\.csv.*title.*skip_lines=2"),
+        ("Sales 2024\nname,city\nann,Rome\n", r"line 1 of .*a\.csv.*title.*skip_lines=1"),
+        ("Sales,,\n,,\nname,city,x\nann,Rome,y\n", r"line 1 of .*a\.csv.*title.*skip_lines=2"),
         ("# made by x\n# in May\na\tb\n1\t2\n3\t4\nend\n", "2, separated by '.t'.*skip_lines=2"),
-        ("Who,,Where\nname,age,city,x\nann,3,Rome,y\n", "line 1 of .*title.*skip_lines=1"),
+        ("Who,,Where\nname,age,city,x\nann,3,Rome,y\n", "line 2 of .*title.*skip_lines=1"),
         (",\n" * 200_000 + "a,b\n1,2\n", "begins with .* lines without a row"),
         ("a,a\n1,2\n", "several of them 'a'"),
-        ('a,b\n"say \\"hi\\"",1\n', r"line 1 of .*quotes follow a backslash; .*escape="),
-        ('a,b\n"{\n\\"x\\": 1}",1\n', r"line 1 of .*quotes follow a backslash"),
-        ('a,b\n"x" y,1\n', r"line 1 of .*text follows a quoted field; .*quotes=False"),
+        ('a,b\n"say \\"hi\\"",1\n', r"line 2 of .*quotes follow a backslash; .*escape="),
+        ('a,b\n"{\n\\"x\\": 1}",1\n', r"line 2 of .*quotes follow a backslash"),
+        ('a,b\n"x" y,1\n', r"line 2 of .*text follows a quoted field; .*quotes=False"),
         ('{"a": 1, "b": 2}\n', r"is not CSV but JSON: .* Pass JsonLines"),
         ('[{"a": 1}]\n', r"is not CSV but JSON: .* Pass JsonArray"),
         ("<table><tr><td>a</td></tr></table>", r"is not CSV but a web page: .* Save it as CSV"),
         ("<!DOCTYPE html><title>Log in</title>", r"is not CSV but a web page: .* login page"),
         ("a;b,c\n1;2,3\n", "separated by ',' or ';'"),
-        ('a,b\n1,"2\n3,4\n', r"line 1 of .* a quoted field without an end"),
-        ("a,b\n1,2\n1,2,3\n", "line 2 of .* a different number of columns than the 2"),
+        ('a,b\n1,"2\n3,4\n', r"line 2 of .* a quoted field without an end"),
+        ("a,b\n1,2\n1,2,3\n", "line 3 of .* a different number of columns than the 2"),
     ],
     ids=range(17),
 )
@@ -244,7 +244,7 @@ def test_rows_with_other_columns_get_advice(tmp_path: Path, text: str, advice: s
 def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text('{"a": "\\ud83d"}\n{"a"\n')
-    with pytest.raises(InputUnreadableError, match=r"line 1 of .* is not valid JSON"):
+    with pytest.raises(InputUnreadableError, match=r"line 2 of .* is not valid JSON"):
         records(JsonLines(path), tmp_path)
     path.write_text('{"a": 1} {"a": 2}\n')
     with pytest.raises(InputUnreadableError, match=r"Extra data.* put each on a line"):
@@ -273,7 +273,7 @@ def test_bad_records_are_named_and_the_others_are_kept(tmp_path: Path, kind: typ
     assert [batch.keys[at] for batch, at in places] == [1, 2, 3, 4]
     is_bad = [type(batch.values[at]) is Undecodable for batch, at in places]
     assert is_bad == [False, True, True, False]
-    assert describe_record(split, *places[2]) == f"line 3 of {path}"
+    assert describe_record(split, *places[2]) == f"line 4 of {path}"
     path.write_text('a,b\n1,2\n1,"2\n3,4\n')
     [split] = plan_file_splits(describe_input(Csv(path)), 2).splits  # type: ignore[arg-type]
     *_, last = read_batches(split, None, keep_bad=True)

@@ -143,7 +143,7 @@ def test_rows_between_stray_quotes_are_reported(
     tmp_path: Path, separator: str, header: bool, lines: list[str]
 ) -> None:
     text = "\n".join(["n,title,shop", "0,a,x", *lines, "9,z,x"]).replace(",", separator)
-    place = f"lines 2 to {len(lines) + 1} of .*quotes=False"
+    place = f"lines 3 to {len(lines) + 2} of .*quotes=False"
     with pytest.warns(UserWarning, match=place):
         assert len(rows_of(tmp_path, text, header=header)) == 3 + (not header)
     with pytest.raises(InputUnreadableError, match=place):  # by this module's filter
@@ -163,7 +163,7 @@ def test_cells_of_several_lines_are_not_suspected(tmp_path: Path, dialect: str) 
 def test_a_row_that_stray_quotes_damage_names_them(tmp_path: Path) -> None:
     for last in ('3,7"', '3,"c, d"'):
         with (
-            pytest.warns(UserWarning, match="lines 1 to 3"),
+            pytest.warns(UserWarning, match="lines 2 to 4"),
             pytest.raises(InputUnreadableError, match="quotes=False"),
         ):
             rows_of(tmp_path, f'n,title\n"1,Help\n2,b\n{last}\n')

@@ -81,7 +81,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
         return ""
     rows = [_cells(row) for _, row in numbered]
     number, columns = numbered[0][0], block.format.rows.columns
-    where = f"line {number} of {path!r} (counted from 0)"
+    where = f"line {number + 1} of {path!r}"
     advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
     if files.format.rows.columns and _casefold(rows[0]) == _casefold(columns):
         return f"{where} repeats the names of the columns; to leave it out, {advice}"

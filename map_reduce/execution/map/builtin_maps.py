@@ -103,8 +103,8 @@ class TextCounter:
         """Yield these lines of a chunk one by one, so that other threads can see the progress."""
 
         def name(index: int) -> str:
-            last = chunk.first_line + chunk.lines - 1
-            return f"lines {chunk.first_line} to {last} of {chunk.place}"
+            last = chunk.first_line + chunk.lines
+            return f"lines {chunk.first_line + 1} to {last} of {chunk.place}"
 
         rest = iter(lines)
         progress = self.records, chunk.lines, rest, name, self.bytes_in, chunk.bytes_in

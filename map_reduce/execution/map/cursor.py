@@ -195,11 +195,12 @@ class SplitCursor:
         return failure
 
     def _describe_place(self, batch: Batch, index: int, step: StepLabel | None) -> str:
-        has_number = (
-            batch.unit if batch.path else batch.unit != KEY_UNIT and not is_keyed(self._split)
-        )
+        if batch.path:
+            has_index = batch.unit not in ("", "line")
+        else:
+            has_index = batch.unit != KEY_UNIT and not is_keyed(self._split)
         place = describe_record(self._split, batch, index)
-        place += " (counted from 0)" if has_number else ""
+        place += " (counted from 0)" if has_index else ""
         return f"the batch that ends with {place}" if step and step.follows_batch else place
 
     def _index(self) -> int:
