@@ -85,6 +85,14 @@ def add_output_flags(command: argparse.ArgumentParser) -> None:
         help="format of these files (default jsonl); csv.gz and others are compressed",
     )
     add(
+        "--write-header",
+        nargs="?",
+        const=True,
+        type=lambda names: [name.strip() for name in names.split(",")],
+        metavar="NAMES",
+        help="begin each saved CSV file with the names of its columns, or with these: city,total",
+    )
+    add(
         "--by",
         action=StoreOnce,
         metavar="FUNCTION",

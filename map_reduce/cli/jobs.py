@@ -49,10 +49,10 @@ def release_job(options: argparse.Namespace) -> int:
 
 def fetch_results(options: argparse.Namespace) -> int:
     """Wait for a job, then print or save its results."""
-    prepare_output(options.output, options.format, options.top, options.by)
+    prepare_output(options.output, options.format, options.top, options.by, options.write_header)
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
-    output_flags = {"as_json": options.json, "top": options.top}
+    output_flags = {"as_json": options.json, "top": options.top, "header": options.write_header}
     with _open_results(options.address, options.certs_folder, options.job) as job:
         if isinstance(job, JobHandle):
             deliver_results(job, options.output, options.format, by=by, **output_flags)

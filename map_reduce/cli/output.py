@@ -20,7 +20,13 @@ from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.writers.formats import check_format, unwritable_error, unwritable_item_error
+from map_reduce.writers.formats import (
+    Header,
+    check_format,
+    check_header,
+    unwritable_error,
+    unwritable_item_error,
+)
 from map_reduce.writers.values import json_encoder
 
 if TYPE_CHECKING:
@@ -31,7 +37,11 @@ _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
 
 
 def prepare_output(
-    folder: str | None, format: str | None, top: int | None, by: str | None = None
+    folder: str | None,
+    format: str | None,
+    top: int | None,
+    by: str | None = None,
+    header: Header = None,
 ) -> None:
     """Check the flags for the output before the job begins.
 
@@ -52,6 +62,9 @@ def prepare_output(
                 "as lines of text, or with --json as JSON",
                 file=sys.stderr,
             )
+    if header and folder is None:
+        raise ConfigError("--write-header is for saved files: add --output FOLDER --format csv")
+    check_header(header, format or "csv")  # without a format, that of the job counts
     if folder is not None:
         open_destination(folder).check()
     elif by is not None:
@@ -77,6 +90,7 @@ def deliver_results(
     as_json: bool,
     top: int | None,
     by: Callable[[Any], Any] | None = None,
+    header: Header = None,
 ) -> None:
     """Wait for a job, save or print its results, and print its counters and skipped records.
 
@@ -84,7 +98,7 @@ def deliver_results(
     :meth:`JobHandle.save`.
     """
     if folder is not None:
-        job.save(folder, format or "", by=by)
+        job.save(folder, format or "", by=by, header=header)
     else:
         results = job.stream() if top is None else largest(job.stream(), top)
         write_results(results, sys.stdout, as_json=as_json)
@@ -98,10 +112,11 @@ def deliver_items(
     *,
     as_json: bool,
     top: int | None,
+    header: Header = None,
 ) -> None:
     """Do for a pipeline what :func:`deliver_results` does for other jobs."""
     if folder is not None:
-        job.save(folder, format or "")
+        job.save(folder, format or "", header=header)
     else:
         items = job.stream() if top is None else largest(map(_as_pair, job.stream()), top)
         write_items(items, sys.stdout, as_json=as_json)

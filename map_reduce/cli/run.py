@@ -83,8 +83,11 @@ def run_job(options: argparse.Namespace) -> int:
     )
     if options.sort_values is not None:
         result_options["sort_values"] = functions.pop("sort-values", True)
-    prepare_output(options.output, options.format, options.top, options.by)
+    if options.write_header:
+        options.format = options.format or "csv"
+    prepare_output(options.output, options.format, options.top, options.by, options.write_header)
     output_flags = {"as_json": options.json, "top": options.top, "by": functions.pop("by", None)}
+    output_flags["header"] = options.write_header
     form = split_format(options.format or "jsonl")[0]
     if options.output is not None and form in TASK_FORMATS and output_flags["by"] is None:
         result_options["save_as"] = options.format or "jsonl"

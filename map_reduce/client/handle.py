@@ -103,7 +103,8 @@ class JobHandle(JobControl, Generic[K, V]):
         """Return the results of :meth:`result` as a :class:`pyarrow.Table`.
 
         Its columns are ``key`` and ``value``. Elements of tuples become columns (``key_0``,
-        ``key_1``), and so do the values of dicts. ``names`` gives all columns other names.
+        ``key_1``), and so do the fields of dicts and dataclasses. ``names`` gives all columns other
+        names; without results, the table has these columns.
 
         Raises:
             OutputError: the values of a column have no common type; the message names the result.
@@ -148,6 +149,7 @@ class JobHandle(JobControl, Generic[K, V]):
         timeout_s: float | None = None,
         *,
         by: Callable[[K], Any] | None = None,
+        header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> list[Any]:
         """Wait for the end, and write the results into files ``part-00000…`` of a folder.
@@ -169,6 +171,9 @@ class JobHandle(JobControl, Generic[K, V]):
                 compressed, as in "csv.gz" or "csv.zst".
             by: returns the name of the file for the result of a key, instead of ``part-00000…``:
                 ``by=str`` makes a file for each key.
+            header: whether each CSV file begins with the names of its columns, or a list of other
+                names. By default it does if keys or values are dicts or dataclasses. With a header,
+                the default format is "csv".
             storage_options: for the file system of fsspec, as of :class:`Files`.
 
         Returns:
@@ -177,8 +182,8 @@ class JobHandle(JobControl, Generic[K, V]):
         Raises:
             OutputError: the folder is not empty, the disk is full, or a result cannot be written in
                 that format; the message names it.
-            ConfigError: the format does not exist, or the results are already files: in another
-                format, or no longer divisible by keys.
+            ConfigError: the format does not exist, ``header`` does not fit, or the results are
+                already files: in another format, or no longer divisible by keys.
             MapReduceError: others, as :meth:`stream` does.
         """
         if format:
@@ -187,13 +192,17 @@ class JobHandle(JobControl, Generic[K, V]):
         destination.check()
         status = self._await_unfetched(timeout_s)
         saved_as = "" if status is None else saved_format(status)
+        if header and not (format or saved_as):
+            format = "csv"
+        formats.check_header(header, saved_as or format or "jsonl")
         destinations.warn_of_misleading_name(folder, saved_as or format or "jsonl")
         if status is not None and saved_as:
             self._reader.check_files_match(status, format, by_key=by is not None)
             parts = self._reader.parts(status)
-            files = save.save_task_files(parts, destination, saved_as, self._access)
+            files = save.save_job_files(parts, destination, saved_as, self._access, header)
         else:
-            files = save.save(self._batches_by_part(status), destination, format or "jsonl", by)
+            batches = self._batches_by_part(status)
+            files = save.save(batches, destination, format or "jsonl", by, header)
         if status is not None:
             self._finish()
         return files

@@ -64,7 +64,8 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     ref: BlockRef | None
     form: Literal["", "jsonl", "text", "csv", "lines", "csv-raw", "parquet"] = ""
     packing: Literal["", "gz", "zst"] = ""  # compression of that text
-    columns: tuple[tuple[str, str], ...] = ()  # of a file of items: see writers/item_columns.py
+    columns: tuple[tuple[str, str], ...] = ()  # see item_columns.py and csv_results.py in writers/
+    ends_with_columns: bool = False  # the last line of a job's CSV is no row, but ``FileColumns``
 
     @property
     def size_bytes(self) -> int:

@@ -36,6 +36,7 @@ from map_reduce.pipeline.runner import PipelineRunner
 from map_reduce.pipeline.tasks.outputs import choose_best
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.ordering import IncomparableError
+from map_reduce.writers.formats import check_header
 
 if TYPE_CHECKING:
     from map_reduce.client.results import destinations
@@ -469,6 +470,7 @@ class Pipeline(Generic[T_co]):
         folder: str | os.PathLike[str],
         format: str = "jsonl",
         *,
+        header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> list[Any]:
         """Write the items, in order, into files ``part-00000…`` of a folder, and return their
@@ -480,14 +482,17 @@ class Pipeline(Generic[T_co]):
             folder: an empty folder, one that does not exist yet, or a place such as ``s3://…``.
             format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
                 compressed, as in "csv.gz" or "jsonl.zst".
+            header: other names for the columns of CSV, or False for files without a header.
             storage_options: for the file system of fsspec, as of :class:`Files`.
 
         Raises:
             OutputError: the folder is not empty, or an item cannot be written in this format.
         """
         item_formats.check_item_format(format)
+        check_header(header, format)
         destinations.open_destination(folder, storage_options).check()
-        return self.start(save_as=format).save(folder, format, storage_options=storage_options)
+        handle = self.start(save_as=format)
+        return handle.save(folder, format, header=header, storage_options=storage_options)
 
     def start(self, name: str = "", *, save_as: str = "") -> PipelineHandle[T_co]:
         """Start the pipeline, and return without waiting for its end.

@@ -15,6 +15,7 @@ from map_reduce.errors import JobError
 from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.lazy import LazyModule
+from map_reduce.writers.formats import check_header
 
 if TYPE_CHECKING:
     from map_reduce.client import awaiting
@@ -90,6 +91,7 @@ class PipelineHandle(JobControl, Generic[T]):
         format: str = "",
         timeout_s: float | None = None,
         *,
+        header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> list[Any]:
         """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
@@ -97,25 +99,29 @@ class PipelineHandle(JobControl, Generic[T]):
         If the pipeline was started with ``save_as``, its tasks have written the files, and
         ``format`` can be left out. Otherwise this process writes them.
         """
+        default = "csv" if header else "jsonl"
         if format:
             item_formats.check_item_format(format)
         destination = destinations.open_destination(folder, storage_options)
         destination.check()
         with self._waiting(timeout_s) as start_s:
             if self._results is not None:
-                return saving.save_items(self._results, destination, format or "jsonl")
+                check_header(header, format or default)
+                return saving.save_items(self._results, destination, format or default, header)
             self._check_not_released()
             status = self._await_success(start_s, timeout_s)
         saved_as = saved_format(status)
         format = "lines" + format[4:] if format.startswith("text") else format
-        destinations.warn_of_misleading_name(folder, saved_as or format or "jsonl")
+        check_header(header, saved_as or format or default)
+        destinations.warn_of_misleading_name(folder, saved_as or format or default)
         if saved_as:
             self._reader.check_files_match(status, format, by_key=False)
             files = saving.save_parts(
-                self._reader.parts(status), destination, saved_as, self._access
+                self._reader.parts(status), destination, saved_as, self._access, header
             )
         else:
-            files = saving.save_items(self._read_items(status), destination, format or "jsonl")
+            items = self._read_items(status)
+            files = saving.save_items(items, destination, format or default, header)
         self._finish()
         return files
 

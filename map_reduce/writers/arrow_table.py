@@ -1,18 +1,21 @@
 """Converts results to a table of Arrow.
 
 In a table, a key is a column, and so is a value. Tuples become several columns, such as ``key_0``
-and ``key_1``, or named like the fields of a named tuple; dicts become columns named by their keys.
-A column that a result lacks is null.
+and ``key_1``, or named like the fields of a named tuple; dicts and dataclasses become a column for
+each field. A column that a result lacks is null.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import is_dataclass
 from datetime import date
 from itertools import chain
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, shortened
+from map_reduce.writers.fields import fields_of
 from map_reduce.writers.formats import unwritable_error
 from map_reduce.writers.text import encode_lines
 
@@ -49,7 +52,7 @@ def build_table(
     """Return a table with a row for each result.
 
     Args:
-        names: new names for all columns.
+        names: new names for all columns. Without results, the table has these columns.
 
     Raises:
         ConfigError: the number of names is wrong, or pyarrow is not installed.
@@ -60,6 +63,8 @@ def build_table(
         while name in columns:
             name = f"value_{name}"
         columns[name] = cells
+    if names and not keys:
+        columns = {str(at): () for at in range(len(names))}
     return table_of_columns(
         columns,
         names,
@@ -99,6 +104,21 @@ def table_of_columns(
 
 
 def _array(cells: Sequence[Any]) -> Any:
+    """Return a column. Its values are converted only as far as pyarrow needs it."""
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
+    from map_reduce.writers.arrow_cells import to_arrow_cell
+
+    try:
+        return _array_of_valid_text(cells)
+    except CONVERSION_ERRORS:
+        for tuples_as_structs in (False, True):
+            with suppress(RecursionError, *CONVERSION_ERRORS):  # the first error says most
+                converted = [to_arrow_cell(cell, tuples_as_structs) for cell in cells]
+                return _array_of_valid_text(converted)
+        raise
+
+
+def _array_of_valid_text(cells: Sequence[Any]) -> Any:
     from map_reduce.writers.arrow_arrays import exact_array
 
     try:
@@ -125,10 +145,11 @@ def _split_into_columns(name: str, cells: Sequence[Any]) -> dict[str, Sequence[A
             field: [row[at] if at < len(row) else None for row in rows]
             for at, field in enumerate(fields)
         }
-    if kinds and all(issubclass(kind, dict) for kind in kinds):
-        fields = dict.fromkeys(chain.from_iterable(cell or () for cell in cells))
+    if kinds and all(issubclass(kind, Mapping) or is_dataclass(kind) for kind in kinds):
+        records = [fields_of(cell) or {} for cell in cells]
+        fields = dict.fromkeys(chain.from_iterable(records))
         if len(set(map(str, fields))) == len(fields):
-            return {str(field): [(cell or {}).get(field) for cell in cells] for field in fields}
+            return {str(field): [record.get(field) for record in records] for field in fields}
     return {name: cells}
 
 

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened, shown
 from map_reduce.writers.compressors import make_compressor
+
+Header = bool | Sequence[str] | None
+"""Whether CSV files begin with a row of names, or these names; None leaves it to the results."""
+
 
 TEXT_FORMATS = ("jsonl", "text", "csv", "csv-raw", "lines")
 """The formats that are text."""
@@ -42,6 +47,46 @@ def check_format(format: str, allowed: tuple[str, ...] = FORMATS) -> None:
 
         if find_spec("pyarrow") is None:
             raise ConfigError("to save Parquet files, run pip install 'map-reduce[parquet]'")
+
+
+def check_header(header: Header, format: str) -> None:
+    """Raise ConfigError if this is no header, or if files of this format cannot have one."""
+    if header is None or header is False:
+        return
+    if header is not True:
+        is_list = isinstance(header, Sequence) and not isinstance(header, str)
+        if not (is_list and header and all(isinstance(name, str) for name in header)):
+            raise ConfigError(
+                f"header is {shown(header)}; it is True, False, or a list of names such as "
+                "['city', 'total']"
+            )
+        if len(set(header)) < len(header):
+            raise ConfigError(f"the names of columns must differ, but they are {header!r}")
+    if not is_csv(format):
+        raise ConfigError(
+            f"only CSV files have a header, but the format is {format}; choose the format csv"
+        )
+
+
+def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Sequence[str] | None:
+    """Return the first row of files whose columns have these names, or None if they get none.
+
+    Raises:
+        ConfigError: ``header`` has another number of names.
+    """
+    if header is None or isinstance(header, bool):
+        return None if header is False else names
+    if has_rows and len(header) != len(names):
+        raise ConfigError(
+            f"the results have {len(names)} columns ({shortened(', '.join(names), 200)}), but the "
+            f"header has {len(header)}: {header!r}. Give a name for each column"
+        )
+    return header
+
+
+def is_csv(format: str) -> bool:
+    """Whether this is a format of CSV, compressed or not."""
+    return split_format(format)[0] in ("csv", "csv-raw")
 
 
 def split_format(format: str) -> tuple[str, str]:

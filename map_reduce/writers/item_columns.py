@@ -15,13 +15,14 @@ appearance.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from map_reduce.writers.csv_cells import looks_like_formula
+from map_reduce.writers.fields import fields_of
 from map_reduce.writers.formats import unwritable_item_error
-from map_reduce.writers.text import encode_lines, looks_like_formula
+from map_reduce.writers.text import encode_lines
 
 ItemColumn = tuple[str, str]
 """A side and a field."""
@@ -37,8 +38,6 @@ Such a column is left out if its side has others."""
 
 EMPTY_COLUMN: ItemColumn = (_LEFT + _OPTIONAL, "value")
 """The column of an item without contents."""
-
-_SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 
 
 def split_item(item: Any) -> ItemRow:
@@ -56,20 +55,6 @@ def split_item(item: Any) -> ItemRow:
         advice = "Give its fields different names with map()"
         raise unwritable_item_error("a row", item, str(error), advice) from error
     return row if row[0] else ((EMPTY_COLUMN,), [None])
-
-
-def fields_of(value: Any) -> Mapping[Any, Any] | None:
-    """Return the fields of a mapping, a dataclass or a named tuple; None for other values."""
-    kind = type(value)
-    if kind in _SCALARS or kind is tuple:
-        return None
-    if kind is dict or isinstance(value, Mapping):
-        return value  # type: ignore[no-any-return]
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return dict(zip(value._fields, value, strict=True))
-    if dataclasses.is_dataclass(kind):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
-    return None
 
 
 def _split_pair(pair: tuple[Any, ...], side: str) -> ItemRow:

@@ -17,15 +17,15 @@ import msgspec
 
 from map_reduce.errors import OutputError
 from map_reduce.writers.arrow_table import table_of_columns
+from map_reduce.writers.csv_cells import looks_like_formula
+from map_reduce.writers.fields import fields_of
 from map_reduce.writers.formats import TASK_FORMATS, check_format, unwritable_item_error
 from map_reduce.writers.item_columns import (
     ColumnUnion,
     ItemRow,
-    fields_of,
     name_columns,
     split_item,
 )
-from map_reduce.writers.text import looks_like_formula
 
 ITEM_FORMATS = TASK_FORMATS
 """The formats in which items can be saved. For items, "text" is the same as "lines"."""
@@ -160,8 +160,14 @@ def _fits_nested(value: Any) -> bool:
             type(key) is str and _fits_nested(key) and _fits_nested(item)
             for key, item in value.items()
         )
+    if kind is tuple:
+        return all(map(_fits_nested, value))
     if kind is list:
         kinds = set(map(type, value))
+        if kinds == {tuple}:
+            layouts = {tuple(map(type, item)) for item in value}
+            is_flat = len(layouts) == 1 and {str, int, float}.issuperset(*layouts)
+            return is_flat and all(map(_fits_nested, value))
         return len(kinds) <= 1 and kinds <= {str, int, float} and all(map(_fits_nested, value))
     return kind in _TABLE_SCALARS
 
@@ -182,7 +188,9 @@ def _copy_cell(cell: Any) -> Any:
         return _copy_cell(cell.value)
     if (fields := fields_of(cell)) is not None:
         return {name: _copy_cell(value) for name, value in fields.items()}
-    if isinstance(cell, list | tuple | set | frozenset):
+    if isinstance(cell, tuple):
+        return tuple(map(_copy_cell, cell))
+    if isinstance(cell, list | set | frozenset):
         return [*map(_copy_cell, cell)]
     if isinstance(cell, bytearray | memoryview):
         return bytes(cell)

@@ -8,20 +8,13 @@ Two places use these formats: reduce tasks, if a job was started with ``save_as`
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from map_reduce.writers.formats import unwritable_error
 
 LineFormat = Callable[[Any, Any], str]
 """Returns the text for a key and its result, with its line end. Raises OutputError."""
-
-_FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
-"""A spreadsheet evaluates a cell that begins with one of these characters."""
-
-_HARMLESS = r"[+-]|-[\d.,]+(?:[eE][+-]?\d+)?%?"
-
-_QUOTED_CHARACTERS = "\r\n;\t"
 
 _LONE_SURROGATES = "[\ud800-\udc7f\udd00-\udfff]"
 
@@ -63,68 +56,10 @@ def _text() -> LineFormat:
     return line
 
 
-class _EchoFile:
-    """A file for the csv module that returns the text instead of writing it."""
-
-    @staticmethod
-    def write(text: str) -> str:
-        return text
-
-
-def looks_like_formula(text: str) -> bool:
-    """Whether a spreadsheet could take the text for a formula."""
-    return text.lstrip()[:1] in _FORMULA_STARTS and not re.fullmatch(_HARMLESS, text)
-
-
-def csv_row_formatter(
-    also_quoted: str = "", *, quote_all: bool = False
-) -> Callable[[Iterable[Any]], str]:
-    """Return a function that writes cells as a row of CSV, with its line end.
-
-    Args:
-        also_quoted: more characters for which a cell gets quotes.
-        quote_all: give all cells quotes.
-    """
-    import csv  # late: few jobs write CSV
-
-    # The csv module quotes text with these characters. They include semicolons and tabs, because in
-    # some countries spreadsheets take them for the ends of columns.
-    end = _QUOTED_CHARACTERS + also_quoted
-    quoting: Any = csv.QUOTE_ALL if quote_all else csv.QUOTE_MINIMAL
-    write = csv.writer(_EchoFile(), lineterminator=end, quoting=quoting).writerow
-    return lambda cells: str(write(cells)).removesuffix(end) + "\n"
-
-
 def _csv(*, raw: bool = False) -> LineFormat:
-    from map_reduce.writers.values import UNKNOWN, to_scalar  # late: few jobs write CSV
+    from map_reduce.writers.csv_results import csv_result_formatter  # late: few jobs write CSV
 
-    format_row = csv_row_formatter()
-
-    def line(key: Any, value: Any) -> str:
-        row = [*_columns(key), *_columns(value)]
-        for at, column in enumerate(row):
-            if type(column) in (int, float) or column is None:
-                continue
-            if not isinstance(column, str | int | float):
-                row[at] = plain = to_scalar(column)
-                if plain is UNKNOWN:
-                    kind = type(column).__name__
-                    raise unwritable_error(
-                        "a row of CSV", key, value, f"a column cannot be a {kind}"
-                    )
-                column = plain
-            if not raw and isinstance(column, str) and looks_like_formula(column):
-                row[at] = f"'{column}"
-        return format_row(row)
-
-    return line
-
-
-def _columns(value: Any) -> Iterator[Any]:
-    if isinstance(value, tuple | list):
-        yield from value
-    else:
-        yield value
+    return csv_result_formatter(raw=raw)
 
 
 def _lines() -> LineFormat:

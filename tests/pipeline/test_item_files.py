@@ -240,10 +240,10 @@ def circle():
         *(("lines", item) for item in ("a\nb", "a\r", None, b"a", ["a"])),
         ("jsonl", {"bad": b"a"}),
         ("csv", {"bad": b"a"}),
-        ("parquet", {"bad": 2**70}),
+        ("parquet", {"bad": 2**300}),
         ("parquet", {"bad": [1, "a"]}),
         ("parquet", {"bad": ["\ud83d"]}),
-        ("parquet", {"bad": {"a": [2**70]}}),
+        ("parquet", {"bad": {"a": [2**300]}}),
         ("parquet", {"bad": {1: 2}}),
     ],
 )

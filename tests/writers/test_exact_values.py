@@ -391,7 +391,7 @@ RESULTS = [
     ([[{"a": "x"}], [{"b": "y"}]], [[{"a": "x", "b": None}], [{"a": None, "b": "y"}]]),
     ([{1}, [2]], [[1], [2]]),
     ([np.array([1]), np.array([0.5])], [[1.0], [0.5]]),
-    *[([value], BAD) for value in (1 << 64, Fraction(1, 3), 1j, MONTH, Decimal("NaN"), [ID])],
+    *[([value], BAD) for value in (1 << 300, Fraction(1, 3), 1j, MONTH, Decimal("NaN"), [ID])],
     ([time(1, tzinfo=timezone.utc)], BAD),
     ([np.ma.masked_array([1, 2], [False, True])], BAD),
     ([[{b"a": 1}]], BAD),

@@ -55,7 +55,7 @@ def test_columns(results: dict[Any, Any], columns: dict[str, list[Any]]) -> None
     ("value", "fits"),
     [
         *[(1, True), ((1, "a"), True), ([1, None], True), ({"a": 1}, True), ("\ud83d", True)],
-        *[(1 << 70, False), ((1, 1j), False), (object(), False), ([1, "a"], False)],
+        *[(1 << 300, False), ((1, 1j), False), (object(), False), ([1, "a"], False)],
     ],
 )
 def test_a_result_that_no_column_can_hold(value: Any, fits: bool) -> None:
@@ -66,7 +66,7 @@ def test_a_result_that_no_column_can_hold(value: Any, fits: bool) -> None:
             check_fits_table("a", value)
 
 
-@pytest.mark.parametrize("value", ["text", 1 << 70, object()])
+@pytest.mark.parametrize("value", ["text", 1 << 300, object()])
 def test_a_value_that_does_not_fit_its_column_is_named(value: Any) -> None:
     with pytest.raises(OutputError, match=r"column 'value' cannot hold this value .* It is 3: "):
         build_table([0, 1, 2, 3, 4], [1, 2, 3, value, 5])

@@ -9,10 +9,11 @@ and deletes them after an error.
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce.client.results.fetch import ResultPairs, fetch_result
 from map_reduce.client.results.publishing import Destination
@@ -24,13 +25,15 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.lazy import LazyModule
 from map_reduce.writers.compressors import make_compressor
-from map_reduce.writers.formats import split_format, unwritable_error
+from map_reduce.writers.formats import Header, is_csv, split_format, unwritable_error
 from map_reduce.writers.text import encode_lines, line_formatter
 
 if TYPE_CHECKING:
     import shutil
 
-else:  # most results are saved in a folder
+    from map_reduce.client.results import csv_headers
+else:  # most results are saved in a folder, and without a header
+    csv_headers = LazyModule("map_reduce.client.results.csv_headers")
     shutil, tempfile, futures = (
         LazyModule("shutil"),
         LazyModule("tempfile"),
@@ -39,6 +42,11 @@ else:  # most results are saved in a folder
 
 
 _SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
+
+Encoder = Callable[[Path, ResultPairs], bytes]
+"""Returns the bytes that add these pairs to this file."""
+
+T = TypeVar("T")
 
 NAME_BYTES_MAX = 180
 _UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
@@ -49,10 +57,12 @@ def save(
     destination: Destination,
     format: str,
     by: Callable[[Any], Any] | None = None,
+    header: Header = None,
 ) -> list[Any]:
     """Write each part, which comes as some pairs at a time, to its own file.
 
     ``by``: instead, write one file for each different result of ``by(key)``.
+    ``header``: see :meth:`JobHandle.save`.
 
     Raises:
         OutputError: a key or a value cannot be written in this format; the message names it. Or a
@@ -60,7 +70,10 @@ def save(
         Exception: any exception that ``parts`` or ``by`` raises.
     """
     form, packing = split_format(format)
-    encode = _encoder(form)
+    csv_rows = _CsvRows(form) if is_csv(form) else None
+    encode = _encoder(form) if csv_rows is None else csv_rows.encode
+    if header and by is None:
+        parts = _at_least_one(parts, ())
     with destination:
         try:
             written: Iterable[tuple[str, Path]]
@@ -70,6 +83,9 @@ def save(
                 written = _write_by_key(parts, destination, format, encode, by).items()
             if form == "parquet":
                 written = _convert_to_parquet([*written])
+            elif csv_rows is not None:
+                written = [*written]
+                csv_rows.finish([path for _, path in written], header)
             for name, path in written:
                 _compress(path, packing)
                 destination.complete(name)
@@ -78,11 +94,38 @@ def save(
         return destination.publish()
 
 
+class _CsvRows:
+    """Formats rows for several files, and keeps their columns for the header."""
+
+    def __init__(self, form: str) -> None:
+        from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
+
+        self._form = form
+        self._line = line_formatter(form)
+        self._shapes: defaultdict[Path, RowShapes] = defaultdict(RowShapes)
+
+    def encode(self, path: Path, pairs: ResultPairs) -> bytes:
+        lines = [self._line(key, value) for key, value in pairs]
+        self._shapes[path].add(lines)
+        return encode_lines(lines)
+
+    def finish(self, paths: list[Path], header: Header) -> None:
+        if header or any(shapes.has_names for shapes in self._shapes.values()):
+            files = {path: self._shapes[path].summarize() for path in paths}
+            csv_headers.add_headers(files, self._form, header)
+
+
+def _at_least_one(items: Iterable[T], default: T) -> Iterator[T]:
+    remaining = iter(items)
+    yield next(remaining, default)
+    yield from remaining
+
+
 def _write_by_part(
     parts: Iterable[Iterable[ResultPairs]],
     destination: Destination,
     format: str,
-    encode: Callable[[ResultPairs], bytes],
+    encode: Encoder,
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is written when it is asked for."""
     for number, part in enumerate(parts):
@@ -90,7 +133,7 @@ def _write_by_part(
         path = destination.new(name)
         with open(path, "wb") as file:
             for pairs in part:
-                file.write(encode(pairs))
+                file.write(encode(path, pairs))
         yield name, path
 
 
@@ -98,7 +141,7 @@ def _write_by_key(
     parts: Iterable[Iterable[ResultPairs]],
     destination: Destination,
     format: str,
-    encode: Callable[[ResultPairs], bytes],
+    encode: Encoder,
     by: Callable[[Any], Any],
 ) -> dict[str, Path]:
     """Return the written files. Each is open only while pairs are added to it."""
@@ -113,8 +156,31 @@ def _write_by_key(
                 if name not in paths:
                     paths[name] = destination.new(name)
                 with open(paths[name], "ab") as file:
-                    file.write(encode(group))
+                    file.write(encode(paths[name], group))
     return paths
+
+
+def save_job_files(
+    parts: Iterable[OutputPart],
+    destination: Destination,
+    format: str,
+    access: Session,
+    header: Header,
+) -> list[Any]:
+    """Fetch the files of a job with ``save_as``, and give those of CSV their header, if any.
+
+    Raises as :func:`save_task_files`, and ConfigError if ``header`` has a wrong number of names.
+    """
+    if not is_csv(format):
+        return save_task_files(parts, destination, format, access)
+    listed = [*parts]
+
+    def add_headers(paths: list[Path]) -> None:
+        columns = map(csv_headers.read_columns, paths, listed)
+        csv_headers.add_headers(dict(zip(paths, columns, strict=True)), format, header)
+
+    has_header = header or any(part.ends_with_columns for part in listed)
+    return save_task_files(listed, destination, format, access, add_headers if has_header else None)
 
 
 def save_task_files(
@@ -254,11 +320,11 @@ def _align_columns(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
     return written
 
 
-def _encoder(form: str) -> Callable[[ResultPairs], bytes]:
+def _encoder(form: str) -> Encoder:
     if form in ("pickle", "parquet"):  # Parquet files are made from pickles
-        return _pickle_pairs
+        return lambda _, pairs: _pickle_pairs(pairs)
     line = line_formatter(form)
-    return lambda pairs: encode_lines([line(key, value) for key, value in pairs])
+    return lambda _, pairs: encode_lines([line(key, value) for key, value in pairs])
 
 
 def _pickle_pairs(pairs: ResultPairs) -> bytes:

@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from msgspec.structs import replace
+
 from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
@@ -35,6 +37,7 @@ from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
 from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.formats import is_csv
 from map_reduce.writers.text import encode_lines as bytes_of_lines
 from map_reduce.writers.text import line_formatter
 
@@ -42,6 +45,9 @@ INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
 
 PART_RECORDS_MAX = 1 << 16
+
+PART_COLUMNS_MAX = 100
+"""A part names no more columns, because the records of a job have little room."""
 
 
 class ResultWriter:
@@ -228,6 +234,35 @@ class TextWriter(ResultWriter):
         return OutputPart(part.records, part.inline, part.ref, self._form, self._packing)
 
 
+class CsvWriter(TextWriter):
+    """A TextWriter for rows of CSV. It tells the client their columns, for the header.
+
+    Results with names can have any number of columns, and the client writes their file again
+    anyway. So these columns follow the rows, instead of being in the part.
+    """
+
+    def __init__(
+        self, path: Path, form: OutputFormat, packing: OutputCompression, *, digests: bool
+    ) -> None:
+        from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
+
+        super().__init__(path, form, packing, digests=digests)
+        self._shapes = RowShapes()
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        self._shapes.add(values)
+        return super()._encode(keys, values)
+
+    def finish(self) -> OutputPart:
+        self.flush()
+        columns = self._shapes.summarize()
+        if self._shapes.has_names:
+            self.add(0, columns.encode())
+            return replace(super().finish(), ends_with_columns=True)
+        common = columns.find_common()
+        return replace(super().finish(), columns=common if len(common) <= PART_COLUMNS_MAX else ())
+
+
 class TableWriter(ResultWriter):
     """A ResultWriter that writes the results as a Parquet file at the end, since only then the type
     of each column is known."""
@@ -276,6 +311,8 @@ def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> Re
     """The writer for the results of this reduce function."""
     if isinstance(reduce, FormattingReduce) and reduce.form == "parquet":
         return TableWriter(path, digests=False)  # it computes that of the finished file
+    if isinstance(reduce, FormattingReduce) and is_csv(reduce.form):
+        return CsvWriter(path, reduce.form, reduce.packing, digests=digests)
     if isinstance(reduce, FormattingReduce):
         return TextWriter(path, reduce.form, reduce.packing, digests=digests)
     return ResultWriter(path, digests=digests)

@@ -77,7 +77,7 @@ class _CsvWriter(TextWriter):
         super().flush()
 
     def _write_header(self) -> Callable[[Iterable[Any]], str]:
-        from map_reduce.pipeline.csv_files import begin_csv  # late: it imports csv
+        from map_reduce.execution.reduce.csv_files import begin_csv  # late: it imports csv
 
         layouts = dict.fromkeys(columns for columns, _ in self.values)
         names = name_columns(column for columns in layouts for column in columns)
@@ -91,7 +91,7 @@ class _CsvWriter(TextWriter):
         part = replace(super().finish(), columns=self._union.columns)
         if part.columns == self._header:
             return replace(part, columns=columns_to_report(part.columns))
-        from map_reduce.pipeline.csv_files import rewrite_csv  # late: it imports csv
+        from map_reduce.execution.reduce.csv_files import rewrite_csv  # late: it imports csv
 
         if part.ref is None:
             self._path.write_bytes(part.inline)

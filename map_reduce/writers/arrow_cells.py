@@ -1,0 +1,34 @@
+"""Replaces values that pyarrow refuses with ones that mean the same."""
+
+from __future__ import annotations
+
+import enum
+from decimal import Decimal
+from typing import Any
+
+from map_reduce.writers.fields import fields_of
+
+_INT64 = range(-(1 << 63), 1 << 63)
+
+
+def to_arrow_cell(value: Any, tuples_as_structs: bool) -> Any:
+    """Return a value with None for what pandas marks as missing, Decimals for ints of more than 64
+    bits, and dicts for dataclasses and named tuples.
+
+    Args:
+        tuples_as_structs: make dicts of other tuples too, whose elements can then differ in type.
+    """
+    if isinstance(value, enum.Enum):
+        return to_arrow_cell(value.value, tuples_as_structs)
+    if type(value) is int:
+        return value if value in _INT64 else Decimal(value)
+    if type(value).__name__ in ("NAType", "NaTType"):
+        return None
+    fields = fields_of(value)
+    if fields is None and tuples_as_structs and isinstance(value, tuple):
+        fields = {f"field_{at}": item for at, item in enumerate(value)}
+    if fields is not None:
+        return {name: to_arrow_cell(item, tuples_as_structs) for name, item in fields.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [to_arrow_cell(item, tuples_as_structs) for item in value]
+    return value
