@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +14,7 @@ from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import FunctionError
 from map_reduce.job import Job
-from map_reduce.messages import BlockRef, CachePlan, Stage, StageInput
+from map_reduce.messages import CachePlan, Stage, StageInput
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import Member
 from map_reduce.pipeline.tasks.job_stages import CALL_STAGE, STORE_STAGE, JobProgram
@@ -79,7 +79,7 @@ def _plan_cache(
     calls: cached_calls.CachedCalls,
     split_input: SplitInput,
     job_id: str,
-    put: Callable[[bytes], BlockRef],
+    *stores: object,
 ) -> CachePlan:
     """Only the results of the calls are cached: the other stages run none of the user's map."""
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
