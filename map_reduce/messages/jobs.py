@@ -39,6 +39,9 @@ SOURCES_SHARE = 0.5
 """The share of a pipeline's work that counts as done when its sources are read. The size of later
 stages is not known in advance, so each has an equal part of the rest."""
 
+CALLS_SHARE = 0.95
+"""The share of a pipeline's work that is in its stages with limits for calls, if it has any."""
+
 
 class Spread(msgspec.Struct, frozen=True, array_like=True):
     """The distribution of ``count`` values: their sum, median and maximum."""
@@ -228,6 +231,15 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def _pipeline_fraction(self) -> float:
+        of_calls = [stage.fraction for stage in self.stages if stage.has_calls]
+        if not of_calls:
+            return self._stages_fraction
+        return (
+            CALLS_SHARE * sum(of_calls) / len(of_calls) + (1 - CALLS_SHARE) * self._stages_fraction
+        )
+
+    @property
+    def _stages_fraction(self) -> float:
         fractions = [stage.fraction for stage in self.stages if stage.phase != "skipped"]
         by_stages = sum(fractions) / max(1, len(fractions))
         if len(self.stages) == 1 or not self.input_bytes_total:

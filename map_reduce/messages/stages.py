@@ -80,7 +80,7 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     ``phase`` is that of a job, or "skipped" if none of the stage's inputs was needed. ``fraction``
     is the share of its work that is done. ``items`` is the size of its output, once it is done, and
     ``is_broadcast`` says whether that is sent to every worker for a join. ``is_reused``: the stage
-    has not run, because its output was in the cache.
+    has not run, because its output was in the cache. ``has_calls``: see ``Stage.calls``.
     """
 
     name: str
@@ -94,3 +94,4 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     elapsed_s: float = 0.0
     is_broadcast: bool = False
     is_reused: bool = False
+    has_calls: bool = False

@@ -56,7 +56,7 @@ class Recall(_Frame, frozen=True):
     number: int
 
 
-class Allow(_Frame, frozen=True):
+class SetAllowance(_Frame, frozen=True):
     """The allowance of an attempt. The first one comes just before its Run."""
 
     number: int
@@ -125,7 +125,7 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Allow
+ToWorker = Run | Recall | SetAllowance
 FromWorker = Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 

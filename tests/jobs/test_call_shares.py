@@ -6,6 +6,7 @@ import math
 import random
 from dataclasses import dataclass, field
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from scheduling_fakes import job, member, scheduler_of
@@ -23,7 +24,9 @@ from map_reduce.messages import (
     CallLimits,
     CallStatus,
     PartItems,
+    Progress,
     Running,
+    StageProgress,
     get_split_bytes,
 )
 from map_reduce.workers.call_link import CallLink
@@ -140,6 +143,18 @@ def test_a_new_master_only_renews_until_the_old_leases_have_run_out():
     assert not shares.openings(1, LEASE_S)
     assert not [*shares.rebalance(0, LEASE_S)]
     assert shares.openings(1, 2 * LEASE_S)
+
+
+def test_the_allowances_of_a_late_master_can_be_decoded():
+    shares = CallShares(LIMITS, 1000, LEASE_S, can_change=True)
+    allowance = shares.begin(AttemptId("job", "map", 0, 0), 1, 0.0)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(allowance), type=Allowance) == allowance
+
+
+def test_the_calls_are_most_of_a_jobs_work():
+    stages = StageProgress("read", "done", 1.0), StageProgress("map", "map", 0.2, has_calls=True)
+    progress = Progress("map", input_bytes_done=9, input_bytes_total=9, stages=stages)
+    assert 0.2 < progress.fraction < 0.25
 
 
 def test_what_nobody_wants_is_divided_too():

@@ -42,7 +42,7 @@ RATE_STEP = 0.02
 VERSIONS_PER_EPOCH = 1 << 40
 
 
-class _Share(msgspec.Struct):
+class _AttemptShare(msgspec.Struct):
     """What one attempt was allowed, what it holds, and what it has reported."""
 
     allowance: Allowance | None  # None: adopted, and it has not reported yet
@@ -87,8 +87,8 @@ class CallShares:
         self._lease_s = lease_s
         self._can_change = can_change
         self._versions = count(epoch * VERSIONS_PER_EPOCH)
-        self._shares: dict[AttemptId, _Share] = {}
-        self._given_up: list[tuple[float, _Share]] = []  # each with the time when it is free
+        self._shares: dict[AttemptId, _AttemptShare] = {}
+        self._given_up: list[tuple[float, _AttemptShare]] = []  # each with the time when it is free
         self._closed_until_s = -math.inf
         self._has_history = False  # whether attempts that are gone can have made calls
 
@@ -126,7 +126,7 @@ class CallShares:
             lane = next(lane for lane in count() if lane not in lanes)
             delay_s = (lane + self._has_history) / self._limits.rate_per_s
         allowance = Allowance(next(self._versions), calls, rate, self._lease_s, delay_s)
-        self._shares[attempt] = _Share(allowance, calls, rate, lane, now_s, now_s, now_s)
+        self._shares[attempt] = _AttemptShare(allowance, calls, rate, lane, now_s, now_s, now_s)
         return allowance
 
     def take_over(self, adopted: Sequence[AttemptId], now_s: float) -> None:
@@ -134,7 +134,9 @@ class CallShares:
         self._closed_until_s = self._expiry_s(now_s, now_s)
         self._has_history = True
         for lane, attempt in enumerate(adopted):
-            self._shares[attempt] = _Share(None, 0, 0.0, lane, now_s, now_s, now_s, is_known=False)
+            self._shares[attempt] = _AttemptShare(
+                None, 0, 0.0, lane, now_s, now_s, now_s, is_known=False
+            )
 
     def end(self, attempt: AttemptId, now_s: float, *, may_run: bool) -> None:
         """Take an attempt's share back. ``may_run``: it is not known to have ended."""
@@ -198,7 +200,7 @@ class CallShares:
             rates = divide_fairly(rate, wanted + newcomers)
         return zip(calls, rates, strict=True)
 
-    def _confirm_adopted(self, share: _Share, status: CallStatus, now_s: float) -> Allowance:
+    def _confirm_adopted(self, share: _AttemptShare, status: CallStatus, now_s: float) -> Allowance:
         """Let an adopted attempt keep what it has, as far as the limits permit."""
         calls, rate = 1, math.inf
         if self.is_limited:
@@ -209,7 +211,7 @@ class CallShares:
                 rate = min(status.allowance.rate_per_s, free_rate)
         return self._allow(share, calls, rate, now_s)
 
-    def _allow(self, share: _Share, calls: int, rate: float, now_s: float) -> Allowance:
+    def _allow(self, share: _AttemptShare, calls: int, rate: float, now_s: float) -> Allowance:
         delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
         share.allowance = Allowance(next(self._versions), calls, rate, self._lease_s, delay_s)
         share.held_calls, share.held_rate = max(share.held_calls, calls), max(share.held_rate, rate)
@@ -238,7 +240,7 @@ class CallShares:
         return end_s + ALLOWANCE_TRANSIT_S
 
 
-def _measure(share: _Share, status: CallStatus, now_s: float) -> None:
+def _measure(share: _AttemptShare, status: CallStatus, now_s: float) -> None:
     if share.allowance is None:
         share.paced_s, share.paced_calls = now_s, status.started
     elif now_s - share.paced_s >= PACE_S:

@@ -47,6 +47,7 @@ def summarize(stage: Stage, progress: Progress, ending: JobEnd | None) -> StageP
         items=0 if ending is None else sum(part.records for part in ending.parts),
         shuffled_bytes=0 if ending is None else ending.figures.shuffled_bytes,
         elapsed_s=progress.elapsed_s,
+        has_calls=stage.calls is not None,
     )
 
 

@@ -231,7 +231,10 @@ class StageSequence:
         stages = (
             *(end.summary for end in self._ends),
             stage_totals.summarize(self._current, current, ending),
-            *(StageProgress(stage.name) for stage in self._stages[self.number :]),
+            *(
+                StageProgress(stage.name, has_calls=stage.calls is not None)
+                for stage in self._stages[self.number :]
+            ),
         )
         earlier = self._ends[-1].progress if self._ends else Progress()
         total = stage_totals.add_progress(

@@ -67,7 +67,6 @@ from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
-    Allow,
     Ended,
     EntryMade,
     FromWorker,
@@ -78,6 +77,7 @@ from map_reduce.workers.frames import (
     Recalled,
     Report,
     Run,
+    SetAllowance,
     ToWorker,
     encode_frame,
     worker_frame_reader,
@@ -293,7 +293,9 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    if not isinstance(message, Allow):  # these can come faster than reports go
+                    if not isinstance(
+                        message, SetAllowance
+                    ):  # these can come faster than reports go
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
@@ -306,7 +308,7 @@ class WorkerProcess:
         return None if prints else tracker.share(now_s)
 
     def _handle_message(self, message: ToWorker) -> None:
-        if isinstance(message, Allow):
+        if isinstance(message, SetAllowance):
             lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
             tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))

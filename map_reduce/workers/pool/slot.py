@@ -33,7 +33,6 @@ from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
-    Allow,
     Ended,
     EntryMade,
     FromWorker,
@@ -42,6 +41,7 @@ from map_reduce.workers.frames import (
     Recalled,
     Report,
     Run,
+    SetAllowance,
 )
 from map_reduce.workers.interface import (
     Assignment,
@@ -236,7 +236,7 @@ class Slot:
         """Send the process the task's allowance, if there is a new one."""
         assert self._worker is not None
         if task.calls is not None and (latest := task.calls.take()) is not None:
-            self._worker.send(Allow(task.number, *latest))
+            self._worker.send(SetAllowance(task.number, *latest))
 
     def _wake_unless_closing(self) -> None:
         with self._lock:
