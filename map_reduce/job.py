@@ -29,6 +29,7 @@ ReduceFunction = Callable[[Any, list[Any]], Any]
 
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 7 * 86400.0
 MEMORY_MB_MIN, MEMORY_MB_MAX = 128, 1 << 20
+PER_NODE_MAX = 1024
 TTL_S_MAX = 365 * 86400.0
 PRIORITY_MIN, PRIORITY_MAX = 0.01, 100.0
 
@@ -136,6 +137,10 @@ class Options(msgspec.Struct, frozen=True):
         concurrency: the most calls of ``map`` in flight, in the whole job (``docs/calls.md``).
         rate: the most calls of ``map`` in a time, in the whole job, such as "600/min".
         retry: when to call ``map`` again for a record: a :class:`Retry`, or its ``attempts``.
+        workers_per_node: the job has at most this many worker processes on each node, for example
+            because each holds a large model (``docs/models.md``).
+        gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
+            on nodes that have them.
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -152,6 +157,8 @@ class Options(msgspec.Struct, frozen=True):
     concurrency: int | None = None
     rate: str | None = None
     retry: Retry | int | None = None
+    workers_per_node: int | None = None
+    gpus_per_worker: int = 0
 
     def __post_init__(self) -> None:
         choose_policy(None, self.concurrency, self.rate, self.retry)
@@ -187,6 +194,15 @@ class Options(msgspec.Struct, frozen=True):
             raise ConfigError(
                 f"result_ttl_s is {ttl_s!r}; it is a number of seconds, at least 1 and at most "
                 f"{TTL_S_MAX:g}"
+            )
+        workers, gpus = self.workers_per_node, self.gpus_per_worker
+        if workers is not None and not (type(workers) is int and 1 <= workers <= PER_NODE_MAX):
+            raise ConfigError(
+                f"workers_per_node is {workers!r}; it is a whole number from 1 to {PER_NODE_MAX}"
+            )
+        if not (type(gpus) is int and 0 <= gpus <= PER_NODE_MAX):
+            raise ConfigError(
+                f"gpus_per_worker is {gpus!r}; it is a whole number from 0 to {PER_NODE_MAX}"
             )
         if type(self.profile) is not bool:
             raise ConfigError(f"profile is {self.profile!r}; it can be True or False")

@@ -79,6 +79,7 @@ class ProgressTracker:
         on_entry: takes the name and the file of a finished entry for the cache.
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
+        is_stopped: whether the process only cleans up before its end, so no call may begin.
         has_told_origin: whether the job's functions have asked where a record comes from.
         partitions_left: how many partitions with keys follow the one that is being reduced.
     """
@@ -93,6 +94,7 @@ class ProgressTracker:
         self.on_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none
+        self.is_stopped = False
         self.has_told_origin = False
         self.partitions_left = 0
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
@@ -131,7 +133,8 @@ class ProgressTracker:
         batch = self._batch
         if batch.since_s is None or self._has_proposed_split:
             return None
-        started, spent_s = batch.position() + 1, now_s - batch.since_s
+        started = batch.position() + 1
+        spent_s = now_s - max(batch.since_s, self.window.paused_until_s)
         if not started or spent_s < FIRST_CHECK_S:
             return None
         left_s = spent_s / started * (batch.length - started + self.partitions_left)

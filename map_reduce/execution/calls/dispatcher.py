@@ -177,7 +177,7 @@ class Dispatcher:
         collect_printed(call.printed)
         for number in itertools.count(1):
             await self._await_turn()
-            if self._is_ending:
+            if self._is_ending or self._tracker.is_stopped:
                 return
             call.counters = {}
             serve_call(call.counters, call.tell_origin)
