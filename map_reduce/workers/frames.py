@@ -65,7 +65,7 @@ class Recall(_Frame, frozen=True):
     number: int
 
 
-class Allow(_Frame, frozen=True):
+class SetAllowance(_Frame, frozen=True):
     """The allowance of an attempt. The first one comes just before its Run."""
 
     number: int
@@ -168,7 +168,7 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Allow | CleanUp
+ToWorker = Run | Recall | SetAllowance | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
 FromWorker = _AboutValues | Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
