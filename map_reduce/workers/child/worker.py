@@ -316,9 +316,7 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    if not isinstance(
-                        message, SetAllowance
-                    ):  # these can come faster than reports go
+                    if not isinstance(message, SetAllowance):  # these must not hold up reports
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
