@@ -70,7 +70,6 @@ from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
-    Allow,
     CleanUp,
     Ended,
     EntryMade,
@@ -82,6 +81,7 @@ from map_reduce.workers.frames import (
     Recalled,
     Report,
     Run,
+    SetAllowance,
     ToWorker,
     encode_frame,
     worker_frame_reader,
@@ -316,7 +316,7 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    if not isinstance(message, Allow):  # these can come faster than reports go
+                    if not isinstance(message, SetAllowance):  # these must not hold up reports
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
@@ -329,7 +329,7 @@ class WorkerProcess:
         return None if prints else tracker.share(now_s)
 
     def _handle_message(self, message: ToWorker) -> None:
-        if isinstance(message, Allow):
+        if isinstance(message, SetAllowance):
             lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
             tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))
