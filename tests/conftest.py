@@ -233,6 +233,11 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
         patch.setenv("MAP_REDUCE_TOKEN_FILE", str(folder / "token"))
         patch.setenv("XDG_STATE_HOME", str(folder / "state"))
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
+        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")  # no cloud is asked for credentials
+        patch.setenv("NO_GCE_CHECK", "true")
+        patch.setenv("NETRC", os.devnull)
+        direct = os.environ.get("no_proxy", os.environ.get("NO_PROXY", ""))
+        patch.setenv("no_proxy", direct if direct == "*" else f"127.0.0.1,localhost,{direct}")
         patch.setenv(MARK, f"{os.getpid()}-{time.time_ns()}")
         with nothing_left_behind("the suite, with the fixtures that tests share,"):
             yield folder

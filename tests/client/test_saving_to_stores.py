@@ -58,6 +58,18 @@ def test_files_appear_together(s3: S3Server) -> None:
         saved(s3)
 
 
+def test_a_folder_made_in_the_console_can_be_saved_into(s3: S3Server) -> None:
+    s3.files.call_s3("put_object", Bucket="books", Key="out/", Body=b"")
+    try:
+        assert s3.files.cat_file(saved(s3)[0]) == b"a\t1\nb\t2\n"
+        with pytest.raises(OutputError, match="is not empty"):
+            saved(s3)
+        with pytest.raises(OutputError, match="is a file"):
+            open_destination(s3.put("file", b"x"), s3.options).check()
+    finally:
+        s3.files.call_s3("delete_object", Bucket="books", Key="out/")
+
+
 def test_a_file_for_each_key(s3: S3Server) -> None:
     assert saved(s3, by=str) == [f"s3://books/out/{key}.txt" for key in "abc"]
 

@@ -12,9 +12,10 @@ import pytest
 
 from map_reduce.calls import Retry, choose_policy, parse_rate
 from map_reduce.errors import ConfigError
-from map_reduce.execution.calls.backoff import choose_wait_s, read_retry_after_s
+from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.breaker import CircuitBreaker
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.util.retry_after import read_retry_after_s
 
 
 def http_error(status, retry_after=None):

@@ -338,7 +338,7 @@ class _RemoteFiles:
         options = storage_for(file, self._storage).options
         storage = Storage("" if name == file.address else file.address, options)
         self.stored[file.address] = FileText(
-            name, 0, size, 0, size, 0, self._format, file.mark, storage
+            name, 0, size, 0, size, file.modified_ns, self._format, file.mark, storage
         )
         if file.version:
             self.versions[file.address] = version_digest(file, storage)

@@ -195,12 +195,10 @@ class StoreDestination:
             if error.__cause__ is None:
                 return {}
             raise  # the bucket does not exist
-        if any(
-            info["name"].rstrip("/") == self._path and info["type"] == "file" for info in entries
-        ):
+        if any(info["name"] == self._path and info["type"] == "file" for info in entries):
             raise is_file_error(self)
         names = {info["name"].removeprefix(f"{self._path}/"): info["size"] for info in entries}
-        return {name: size for name, size in names.items() if name}  # "" is the folder itself
+        return {name: size for name, size in names.items() if name}  # "" marks the folder itself
 
     def _delete(self, names: Iterable[str]) -> None:
         for name in names:

@@ -121,8 +121,10 @@ def connect_file_system(scheme: str, encoded: bytes) -> Any:
             None, sock_connect=time_limits.CONNECT_S_MAX, sock_read=time_limits.ANSWER_S_MAX
         )
         user_kwargs = options.get("client_kwargs", {})
+        # Headers of the session would also be sent to the other servers that redirects lead to.
+        headers = dict(user_kwargs.pop("headers", None) or {}) | options.get("headers", {})
         options["client_kwargs"] = {"timeout": timeout, "auto_decompress": False, **user_kwargs}
-        options["headers"] = {"Accept-Encoding": "identity", **options.get("headers", {})}
+        options["headers"] = {"Accept-Encoding": "identity", **headers}
     return file_system_class(scheme)(**options, skip_instance_cache=True, use_listings_cache=False)
 
 

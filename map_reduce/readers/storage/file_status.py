@@ -43,7 +43,7 @@ class StoredFile(NamedTuple):
     ``error``: why it cannot be read, although a name or pattern matches it.
     ``encodings``: its ``Content-Encoding``, as far as known. ``redirect``: where a web server has
     sent the request. ``is_listed``: the address is from a listing, not from the user.
-    ``version``: see :func:`strong_version`.
+    ``version``: see :func:`strong_version`. ``modified_ns``: a web server's ``Last-Modified``.
     """
 
     address: str
@@ -55,6 +55,7 @@ class StoredFile(NamedTuple):
     redirect: str = ""
     is_listed: bool = False
     version: str = ""
+    modified_ns: int = 0
 
     def is_encoded(self, format: TextFormat) -> bool:
         """Whether it has to be fetched whole and decoded before it can be read in this format."""

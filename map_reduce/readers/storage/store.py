@@ -1,12 +1,14 @@
 """Sends requests about one address to its store, through fsspec.
 
-Requests that fail for a transient reason are repeated a few times.
+Requests that fail for a transient reason are repeated a few times. A wait that the server names
+in ``Retry-After`` does not count as one of them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import logging
 import os
 import time
@@ -31,6 +33,7 @@ from map_reduce.readers.storage.store_errors import (
     vanished_error,
 )
 from map_reduce.util.redaction import S3_SCHEMES, redact_address
+from map_reduce.util.retry_after import read_retry_after_s
 
 log = logging.getLogger(__name__)
 
@@ -94,8 +97,8 @@ class RemoteStore:
             InputMissingError, InputUnreadableError: there is no such file, or it cannot be read.
         """
         start_s, address = time.monotonic(), address or self.address
-        pauses_s = (*time_limits.PAUSES_S[: 1 if self.retries_itself else None], None)
-        for tries, pause_s in enumerate(pauses_s, 1):
+        pauses_s = iter(time_limits.PAUSES_S[: 1 if self.retries_itself else None])
+        for tries in itertools.count(1):
             try:
                 response = (pending or send()).wait()
                 check(response)
@@ -105,11 +108,13 @@ class RemoteStore:
             except Exception as error:  # noqa: BLE001  each store has its own kinds
                 last_error = error
             pending = None
-            is_overdue = time.monotonic() - start_s > time_limits.TRIES_S_MAX
+            left_s = start_s + time_limits.TRIES_S_MAX - time.monotonic()
+            wanted_s = read_retry_after_s(last_error)
+            pause_s = max(wanted_s, time_limits.PAUSES_S[0]) if wanted_s else next(pauses_s, None)
             is_absent = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
             if (
                 pause_s is None
-                or is_overdue
+                or wanted_s > left_s
                 or (self.fails_fast and is_absent)
                 or is_permanent(last_error)
             ):

@@ -18,6 +18,7 @@ from map_reduce.readers.storage import s3, time_limits
 from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.hdfs import plain_message
 from map_reduce.util.redaction import redact_address, redact_store_error
+from map_reduce.util.retry_after import read_retry_after_s
 
 _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", "host", "port"))
 """The user's options that can be shown."""
@@ -101,6 +102,12 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
             f"{name!r} is archived, for example in Glacier. Restore it first, as with aws s3api "
             "restore-object, or pass a pattern that does not match it"
         )
+    if status == 407 or "Proxy" in type(error).__name__:
+        return transient_error(
+            f"cannot read {name!r} through the proxy: {reason}. Correct http_proxy or https_proxy, "
+            "as in http://user:password@host:port, or add the server to no_proxy",
+            reason,
+        )
     denied = isinstance(error, PermissionError) or status in (401, 403)
     if denied or "Credential" in type(error).__name__:
         if address.startswith("hdfs:"):
@@ -110,6 +117,8 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
                 f"Pass credentials, as in Files({name!r}, storage_options={{…}}), or set them in "
                 "the environment or the configuration of every node"
             )
+        if name.startswith("http"):
+            advice += "; a user and a password can be in ~/.netrc"
         if name[:2] == "s3":
             advice += (
                 "; for public data pass storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
@@ -118,6 +127,12 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
     if is_permanent(error):
         return InputUnreadableError(
             f"cannot read {name!r}: {reason}. Correct the address, or its storage_options"
+        )
+    if wanted_s := read_retry_after_s(error):
+        return transient_error(
+            f"cannot read {name!r}: {reason}. The server asks to wait {wanted_s:.0f} s more, but a "
+            f"request is repeated only for {time_limits.TRIES_S_MAX:g} s; submit the job later",
+            reason,
         )
     several = ", after several tries" if tries > 1 else ""
     return transient_error(

@@ -20,4 +20,4 @@ PAUSES_S = (0.1, 0.4, 1.6, 6.4)
 
 
 TRIES_S_MAX = 120.0
-"""After this time, requests are no longer repeated."""
+"""After this time, requests are no longer repeated, whatever ``Retry-After`` says."""

@@ -7,6 +7,7 @@ import io
 import logging
 import os
 import re
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputMissingError
@@ -19,9 +20,18 @@ from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import describe_store_error
 from map_reduce.readers.storage.web_listing import PageLinks, parse_links
+from map_reduce.readers.storage.web_requests import WebAnswer, send_request
 from map_reduce.util.redaction import redact_address, split_address
+from map_reduce.util.retry_after import parse_http_date
 
 log = logging.getLogger(__name__)
+
+TRIES_PER_MIRROR = 24
+"""How often a range is requested for each other ETag that is seen, until the file counts as
+changed. If mirrors are chosen by chance, the right one is missed less than once in ten million."""
+
+MIRRORS_MAX = 8
+"""If an address has more ETags than this for one size and date, they do not identify its bytes."""
 
 
 class _RangeResponse(NamedTuple):
@@ -32,6 +42,7 @@ class _RangeResponse(NamedTuple):
     encodings: tuple[str, ...]
     redirect: str
     version: str
+    modified_ns: int
 
 
 class WebStore(RemoteStore):
@@ -49,7 +60,10 @@ class WebStore(RemoteStore):
             return None
         file = StoredFile(self.address, response.size, response.mark, response.in_ranges)
         return file._replace(
-            encodings=response.encodings, redirect=response.redirect, version=response.version
+            encodings=response.encodings,
+            redirect=response.redirect,
+            version=response.version,
+            modified_ns=response.modified_ns,
         )
 
     def page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
@@ -77,8 +91,9 @@ class WebStore(RemoteStore):
             return []
 
     async def _page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
-        async with await self._request(address) as response:
-            page_address = str(response.url) if response.history else base or address
+        response, redirect = await self._request(address)
+        async with response:
+            page_address = redirect or base or address
             if "Content-Type" in response.headers and "html" not in response.content_type:
                 return page_address, PageLinks([], [])
             body = io.BytesIO(await response.read())
@@ -98,7 +113,8 @@ class WebStore(RemoteStore):
 
     def download(self, path: str) -> tuple[str, ...]:
         async def write() -> tuple[str, ...]:
-            async with await self._request(self.path) as response:
+            response, _ = await self._request(self.path)
+            async with response:
                 with open(path, "wb") as file:
                     async for piece in response.content.iter_any():
                         file.write(piece)
@@ -113,36 +129,79 @@ class WebStore(RemoteStore):
         return "*" in split_address(self.path)[2].partition("/")[2]
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
+        """A server may send less than it is asked for; then the rest is requested."""
+        pieces: list[bytes] = []
+
         async def data() -> bytes:
-            response = await self._get(start, end)
+            position = start
+            while position < end:
+                pieces.append(await self._get_unchanged(position, end, split))
+                position += len(pieces[-1])
+            return b"".join(pieces)
+
+        return PendingRequest(self.run(data()), progress=pieces.__len__)
+
+    async def _get_unchanged(self, start: int, end: int, split: FileText) -> bytes:
+        """Return the first bytes of a range, from the file as it was at submission.
+
+        Another ETag means a change, or another mirror. So the request is repeated on new
+        connections, until it reaches the mirror that has the ETag of the submission.
+        """
+        others: dict[int, int] = {}  # their dates, by their marks
+
+        def is_wanted(response: _RangeResponse) -> bool:
             if response.size != split.file_size:
                 raise changed_error(
                     split.path, f"it had {split.file_size} bytes and has {response.size}"
                 )
-            if response.mark != split.ending:
-                raise changed_error(split.path, "it was rewritten")
-            if not response.in_ranges:
-                raise ConnectionError("the server no longer sends parts of the file")
-            return response.data
+            if response.mark == split.ending:
+                return True
+            others[response.mark] = response.modified_ns
+            return len(others) > MIRRORS_MAX and is_date_unchanged()
 
-        return PendingRequest(self.run(data()))
+        def is_date_unchanged() -> bool:
+            return split.file_mtime_ns != 0 and {*others.values()} == {split.file_mtime_ns}
+
+        tries = 0
+        while tries <= TRIES_PER_MIRROR * len(others) and len(others) <= MIRRORS_MAX:
+            response = await self._get(start, end, is_wanted, keep_alive=not tries)
+            if response.data:
+                return response.data
+            if is_wanted(response):
+                raise ConnectionError("the server no longer sends parts of the file")
+            tries += 1
+        if not is_date_unchanged():
+            raise changed_error(split.path, "it was rewritten")
+        raise changed_error(
+            split.path,
+            "it has another ETag, but the same size and date (if another mirror answers, pass the "
+            "address of one mirror, or download the file)",
+        )
 
     def check(self, split: FileText) -> None:
         """Does nothing: each answer was checked."""
 
-    async def _request(self, address: str, byte_range: str = "") -> Any:
+    async def _request(
+        self, address: str, byte_range: str = "", *, keep_alive: bool = True
+    ) -> WebAnswer:
         """Send a request, and return the answer if it has data or refuses the range."""
-        session = await self.files.set_session()
-        options = dict(self.files.kwargs)
-        if byte_range:
-            options["headers"] = {**options.get("headers", {}), "Range": f"bytes={byte_range}"}
-        response = await session.get(self.files.encode_url(address), **options)
+        headers = {"Range": f"bytes={byte_range}"} if byte_range else {}
+        if not keep_alive:
+            headers["Connection"] = "close"
+        answer = await send_request(self.files, address, headers)
+        response = answer.response
         if not (byte_range and response.status == 416):
             response.raise_for_status()
             if response.status >= 300 or response.status == 202:
                 response.close()
                 raise ConnectionError(f"the server sent status {response.status} instead of data")
-        return response
+        if response.status == 206 and not byte_range:
+            header = response.headers.get("Content-Range", "")
+            whole = re.fullmatch(r"bytes 0-(\d+)/(\d+)", header)
+            if not whole or int(whole[1]) + 1 != int(whole[2]):
+                response.close()
+                raise ConnectionError(f"the server sent {header or 'a part'} instead of all bytes")
+        return answer
 
     async def _pending_encodings(self, response: Any) -> tuple[str, ...]:
         """The answer's ``Content-Encoding``, unless the user lets aiohttp decode it."""
@@ -150,16 +209,28 @@ class WebStore(RemoteStore):
         header = response.headers.get("Content-Encoding")
         return () if session.auto_decompress else parse_encodings(header)
 
-    async def _get(self, start: int, end: int, *, as_range: bool = True) -> _RangeResponse:
+    async def _get(
+        self,
+        start: int,
+        end: int,
+        is_wanted: Callable[[_RangeResponse], bool] = bool,
+        *,
+        as_range: bool = True,
+        keep_alive: bool = True,
+    ) -> _RangeResponse:
+        """Request a range. Its data is read only if ``is_wanted`` accepts the headers."""
         byte_range = f"{start}-{end - 1}" if as_range else ""
-        async with await self._request(self.path, byte_range) as response:
+        response, redirect = await self._request(self.path, byte_range, keep_alive=keep_alive)
+        async with response:
             header = response.headers.get("Content-Range", "")
             content_range = re.fullmatch(r"bytes (?:(\d+)-\d+|\*)/(\d+)", header)
             size = int(content_range[2]) if content_range else None
             encodings = parse_encodings(response.headers.get("Content-Encoding"))
-            redirect = str(response.url) if response.history else ""
+            modified_ns = _modified_ns(response.headers.get("Last-Modified", ""))
             mark, version = version_checksum(response.headers), strong_version(response.headers)
-            result = _RangeResponse(b"", size, mark, True, encodings, redirect, version)
+            result = _RangeResponse(
+                b"", size, mark, True, encodings, redirect, version, modified_ns
+            )
             if response.status == 416:
                 if size is not None and size <= start:  # there are no such bytes
                     return result._replace(encodings=())
@@ -170,7 +241,17 @@ class WebStore(RemoteStore):
                     raise ConnectionError(
                         f"the server sent {header} instead of the bytes from {start} on"
                     )
-                return result._replace(data=await response.read())
+                if not is_wanted(result):
+                    return result
+                if not (data := await response.read()) and size:
+                    raise ConnectionError(f"the server sent nothing instead of {header}")
+                return result._replace(data=data[: end - start])
             length = response.headers.get("Content-Length", "") if response.status == 200 else ""
             response.close()  # the whole file is on its way
             return result._replace(size=int(length) if length.isdigit() else None, in_ranges=False)
+
+
+def _modified_ns(header: str) -> int:
+    """Return a date as a split stores it; 0 if there is none, or it does not fit."""
+    date_ns = int(parse_http_date(header)) * 10**9
+    return date_ns if 0 < date_ns < 1 << 63 else 0
