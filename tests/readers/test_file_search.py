@@ -427,7 +427,7 @@ def test_every_form_of_link(web: ScriptedServer) -> None:
         "host.log": f'<a href="//{web.host}/logs/host.log">',
         "up.log": '<a href="../logs/up.log">',
         "a%20b.log": '<a href="a%20b.log"><a href="a b.log">',
-        "dot.log": '<a href="dot%2Elog">',
+        "dot%2Elog": '<a href="dot%2Elog">',
         "a&b.log": '<a href="a&amp;b.log"><a href="a&#38;b.log">',
         "it's.log": '<a href="it\'s.log">',
         "single.log": "<a href='single.log'>",
