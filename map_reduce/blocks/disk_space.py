@@ -107,7 +107,12 @@ class DiskSpaceMonitor:
 
     def free_bytes(self) -> int:
         """Free bytes of the disk that has the least."""
-        return min(self._disk(folder).free_bytes for folder in self._folders)
+        return self.fullest().free_bytes
+
+    def fullest(self) -> DiskSpace:
+        """The space of the disk that has the least free bytes."""
+        disks = map(self._disk, self._folders)
+        return min(disks, key=lambda disk: disk.free_bytes, default=DiskSpace(0, 0))
 
     def check(self, more_bytes: int = 0) -> None:
         """Raise OSError if no new data of this size is taken."""

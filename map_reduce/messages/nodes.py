@@ -84,6 +84,13 @@ class HealthProblem(msgspec.Struct, frozen=True, array_like=True):
     text: str
 
 
+class Usage(msgspec.Struct, frozen=True, array_like=True):
+    """How much of a resource is used. A total of 0 means that it is unknown."""
+
+    used: float = 0.0
+    total: float = 0.0
+
+
 class NodeStatus(Response, frozen=True):
     member: Member
     pid: int
@@ -101,6 +108,9 @@ class NodeStatus(Response, frozen=True):
     up_s: float = 0.0  # since it was started
     nodes_known: int = 0  # to how many nodes its masters can give tasks, itself included
     gpus: int = 0
+    cpu: Usage = Usage()  # processors of its machine
+    memory: Usage = Usage()  # bytes of its machine, or of its container
+    disk: Usage = Usage()  # bytes of the disk that has the least room
 
 
 class AcceptNodes(NodeRequest, frozen=True):

@@ -83,6 +83,7 @@ from map_reduce.messages import (
     identifier_bytes,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.nodes import Usage
 from map_reduce.messages.timeouts import (
     ALLOWANCE_LEASE_S,
     ITSELF_S_MAX,
@@ -123,6 +124,7 @@ from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import LoopTask, PeriodicThread
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import find_gpus
+from map_reduce.util.machine_load import LoadMeter
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
@@ -310,6 +312,7 @@ class Node:
         self.outputs = PrintedLines()
         fetched = scratch.path / "fetched"  # made when it is needed
         folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
+        self._load = LoadMeter()
         room = self._room = DiskSpaceMonitor(folders, config.disk_keep_mb)
         driver = self._driver = ThreadDriver(self.peers, self.records, self.blocks)
         self._attempts = Executor(
@@ -606,6 +609,7 @@ class Node:
     def _status(self) -> NodeStatus:
         predecessor, successors = self._ring.view()
         blocks, block_bytes = self._store.usage()
+        load, disk = self._load.measure(), self._room.fullest()
         return NodeStatus(
             member=self.peers.member,
             pid=os.getpid(),
@@ -623,6 +627,9 @@ class Node:
             problems=self._problems(),
             up_s=self._clock.now_s() - self._started_s,
             nodes_known=len(self._directory.nodes),
+            cpu=Usage(round(load.processors_busy, 2), load.processors),
+            memory=Usage(load.memory_used_bytes, load.memory_bytes),
+            disk=Usage(disk.total_bytes - disk.free_bytes, disk.total_bytes),
         )
 
     def vitals(self) -> Vitals:

@@ -62,6 +62,9 @@ members, and if it has more."""
 FEW_MEMBERS = 3
 """With fewer members, all known ones could soon be gone."""
 
+PATIENCE_S = 5.0
+"""How long a node can take to answer before people are told that it is silent."""
+
 LISTED_MAX = 64
 """In a ring of up to this many nodes, the place of a block is found in the last list of members, if
 it is not older than ``CAPACITY_VALID_S``."""
@@ -120,6 +123,18 @@ class Session:
         self._remote = remote
         self._owner_pid = os.getpid()
         self._closed = False
+
+    @property
+    def patient_peers(self) -> Peers:
+        """For reports to people, in which a busy node must not count as silent. A node of another
+        cluster, at an old address of ours, does."""
+        timeout_s = max(PATIENCE_S, self.peers.timeout_s)
+        return self.peers.for_cluster(self.cluster_id).with_timeout(timeout_s)
+
+    @property
+    def entries(self) -> tuple[Address, ...]:
+        """The addresses of the nodes that this client knows."""
+        return self._entries
 
     @property
     def uses_engine(self) -> bool:

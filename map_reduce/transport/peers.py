@@ -74,6 +74,16 @@ class Peers:
             deadlines=self._deadlines,
         )
 
+    def with_timeout(self, timeout_s: float) -> Peers:
+        """A client's Peers with the same transport, which wait this long for every answer."""
+        return Peers(
+            self._transport,
+            timeout_s=timeout_s,
+            cluster_id=self.cluster_id,
+            handler=self._handler,
+            here=self._here,
+        )
+
     def cut_off(self) -> None:
         """Stop asking the node in this process, which is being closed: it is then Unreachable."""
 

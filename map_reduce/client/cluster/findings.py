@@ -5,9 +5,10 @@ Each problem has a category, which decides the exit status of the command and th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
 from map_reduce.client.cluster.ring_report import RingReport
@@ -22,6 +23,9 @@ JOBS_SHOWN_MAX = 10
 
 EXIT_STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "certificates": 7}
 """The exit status for each category of problem. 2 is for mistakes on the command line."""
+
+
+WORST_FIRST = ("ring", "nodes", "records", "disk", "certificates", "copies")
 
 
 WAIT_ADVICE = (
@@ -59,6 +63,22 @@ class Finding(NamedTuple):
             return "" if self.node else WAIT_ADVICE
         return ADVICE[self.word]
 
+    def as_dict(self) -> dict[str, Any]:
+        """Return plain values, for JSON."""
+        more = {"description": self.description, "advice": self.advice}
+        return {**self._asdict(), "status": EXIT_STATUSES[self.word], **more}
+
+
+def exit_status(findings: Iterable[Finding]) -> int:
+    """Return the lowest exit status of the problems; 0 if there is none."""
+    return min((EXIT_STATUSES[finding.word] for finding in findings), default=0)
+
+
+def worst_first(findings: Iterable[Finding]) -> list[Finding]:
+    """Sort problems, without repetitions, and without categories of later versions."""
+    known = [finding for finding in dict.fromkeys(findings) if finding.word in EXIT_STATUSES]
+    return sorted(known, key=lambda finding: WORST_FIRST.index(finding.word))
+
 
 def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
     """Yield lines for people: the problems, and advice once for each category."""
@@ -81,14 +101,13 @@ def diagnose_ring(
             job_ids.append(f"and {left_out} more")
         text = f"jobs wait because most nodes with their records are missing: {', '.join(job_ids)}"
         findings.append(Finding("records", "", text))
-    for member, node in report.nodes.items():
-        for word, text in ((problem.word, problem.text) for problem in node.problems):
-            if word != "nodes":
-                findings.append(Finding(word, str(member), text))
-            elif nodes is None:  # all nodes report it
-                findings.append(Finding(word, "", text))
+    findings += [
+        finding
+        for finding in _reported_by(report.nodes)
+        if finding.word != "nodes" or nodes is None
+    ]
     if not report.whole and all(finding.word != "ring" for finding in findings):
-        wrong = [*report.flaws, *report.wrong]  # the silent nodes first
+        wrong = [*report.flaws, *map(without_rule, report.wrong)]  # the silent nodes first
         more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
         findings.append(Finding("ring", "", f"{wrong[0]}{more}"))
     if nodes is not None and ring_size < nodes:
@@ -98,9 +117,34 @@ def diagnose_ring(
     if complete and (
         incomplete := set(records.short) - set(records.blocked)
     ):  # these get no new ones
-        findings.append(Finding("records", "", f"{len(incomplete)} have too few members"))
-    known = [finding for finding in dict.fromkeys(findings) if finding.word in EXIT_STATUSES]
-    return sorted(known, key=lambda finding: EXIT_STATUSES[finding.word])
+        findings.append(
+            Finding("records", "", f"{len(incomplete)} records of jobs have too few copies")
+        )
+    return worst_first(findings)
+
+
+def diagnose_nodes(
+    nodes: Mapping[Member, NodeStatus], silent: Mapping[Member, str]
+) -> list[Finding]:
+    """Return the problems that nodes report, and the nodes that do not answer."""
+    findings = [*_reported_by(nodes)]
+    if silent:
+        more = f", and {len(silent) - 1} more" if len(silent) > 1 else ""
+        findings.append(Finding("ring", "", f"{next(iter(silent))} does not answer{more}"))
+    return worst_first(findings)
+
+
+def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
+    for member, node in nodes.items():
+        for problem in node.problems:  # all nodes report the missing ones
+            yield Finding(
+                problem.word, "" if problem.word == "nodes" else str(member), problem.text
+            )
+
+
+def without_rule(violation: str) -> str:
+    """Return a broken invariant of the ring without its number, which only the design explains."""
+    return re.sub(r"^R\d: ", "", violation)
 
 
 def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> list[str]:

@@ -80,12 +80,17 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
         return collect_ring_report(access, discovered.addresses if discovered is not None else ())
 
 
+def survey_ring(access: Session) -> RingReport:
+    """Ask all nodes, beginning with those that ``access`` knows."""
+    return collect_ring_report(access, access.entries)
+
+
 def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport:
     """Return the report of the ring that ``access`` belongs to, beginning with ``start``.
 
     If a node of another cluster listens at an old address of ours, it counts as silent.
     """
-    peers = access.peers.for_cluster(access.cluster_id)
+    peers = access.patient_peers
     ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
     problems: list[str] = []
@@ -103,7 +108,7 @@ def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport
         f"{member} is cut off: it owns no keys and answers no requests for them"
         for member in ring_census.cut_off()
     ]
-    not_ideal += [] if ring else ["no node is a member of the ring"]
+    not_ideal += [] if ring else ["no node is a member of the ring" if nodes else "no node answers"]
     not_ideal += compare_with_ideal(ring, access.cluster.successors) + problems
     serving = [member for member in ring if member not in ring_census.cut_off()]
     return RingReport(

@@ -27,6 +27,16 @@ def cluster_status(address: str | None, certs: str | Path | None = None) -> Clus
         return ClusterStatus(access.cluster_id, tuple(nodes.values()), tuple(silent))
 
 
+def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
+    """Return ``{"used", "total"}`` of processors, and of the bytes of memory and disk, for JSON;
+    None for what the node does not know."""
+    usages = {"cpu": node.cpu, "memory": node.memory, "disk": node.disk}
+    return {
+        name: {"used": usage.used, "total": usage.total} if usage.total else None
+        for name, usage in usages.items()
+    }
+
+
 def fetch_node_statuses(access: Session) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
     """Return the status of each node, and of those that do not answer, the reason."""
     nodes: dict[Member, NodeStatus] = {}

@@ -74,6 +74,7 @@ class _CacheEntry:
         self.refresh_lock = threading.Lock()
         self.response: CachedResponse | None = None
         self.values: Any = None  # the last ones without a problem
+        self.values_at_s: float | None = None
         self.expires_s = 0.0
         self.requested_s = -OPEN_S
         self.final_sent = threading.Event()
@@ -101,7 +102,8 @@ class ResponseCache:
         self._is_closing = False
 
     def get(self, question: str) -> CachedResponse:
-        """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values.
+        """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values,
+        and their time in seconds since 1970 as ``stale_since_s``.
 
         Raises:
             KeyError: there is no such question.
@@ -154,6 +156,7 @@ class ResponseCache:
         before_s, problem, gone = self._cpu_s(), "", False
         try:
             entry.values = self._source.answer(question)
+            entry.values_at_s = time.time()
         except KeyError:
             with self._lock:
                 self._entries.pop(question, None)
@@ -163,13 +166,19 @@ class ResponseCache:
         except Exception as error:  # a defect in this library: the page reports it and continues
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
-        entry.response = _encode_response(entry.values, problem, gone)._replace(is_final=is_final)
+        response = _encode_response(entry.values, problem, gone, entry.values_at_s)
+        entry.response = response._replace(is_final=is_final)
         rest_s = (self._cpu_s() - before_s) / SHARE_MAX
         entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, rest_s))
 
 
-def _encode_response(values: Any, problem: str, gone: bool) -> CachedResponse:
+def _encode_response(
+    values: Any, problem: str, gone: bool, values_at_s: float | None = None
+) -> CachedResponse:
     """Encode an answer. ``gone``: repeating the question would be useless."""
-    text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
+    answer = {"values": values, "problem": problem, "gone": gone}
+    if problem and values_at_s is not None:
+        answer["stale_since_s"] = values_at_s
+    text = json.dumps(answer, separators=(",", ":"))
     data = text.encode("ascii")
     return CachedResponse(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])

@@ -37,7 +37,7 @@ class ScriptSource:
         if question == "jobs":
             return self._all_jobs()
         if kind == "job" and (view := self._job(job_id)) is not None:
-            return {**view, "runs": self._past.other_runs(view)}
+            return {**view, "health": None, "runs": self._past.other_runs(view)}
         if kind == "prints" and (view := self._prints(job_id)) is not None:
             return view
         if self._cluster is not None:
@@ -51,7 +51,7 @@ class ScriptSource:
     def _all_jobs(self) -> dict[str, Any]:
         scripts = self._scan()
         view: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
-        view |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": []}
+        view |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": [], "health": None}
         if self._cluster is not None:
             view = self._cluster.answer("jobs")
         jobs = [

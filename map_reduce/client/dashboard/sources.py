@@ -15,9 +15,11 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
-from map_reduce.client.cluster.ring_report import collect_ring_report
+from map_reduce.client.cluster.ring_report import survey_ring
+from map_reduce.client.dashboard.cache import SHARE_MAX
 from map_reduce.client.dashboard.views import (
     job_entry,
     job_page_view,
@@ -90,6 +92,10 @@ PAST_S = 5.0
 """Pause between two requests for jobs that have ended."""
 
 
+HEALTH_S_MAX = 10.0
+"""Longest pause between two examinations of the ring for the views of jobs."""
+
+
 SOURCES_MAX = 200
 
 
@@ -139,6 +145,11 @@ class NodeStatusCache:
                     self.silent.pop(member, None)
                 self._asked_s[member] = time.monotonic()
             self._refresh_s = time.monotonic() + REFRESH_S
+
+    def snapshot(self) -> tuple[tuple[Member, ...], dict[Member, NodeStatus], dict[Member, str]]:
+        """Return the members, their statuses, and why the silent ones are."""
+        with self._lock:
+            return self.members, dict(self.nodes), dict(self.silent)
 
     def _priority(self, member: Member) -> tuple[float, Address]:
         """Sort by age, then by address, so that the first rounds ask nodes all over the ring."""
@@ -191,6 +202,8 @@ class ClusterSource:
         self._lock = threading.Lock()
         self._jobs: OrderedDict[str, JobViewCache] = OrderedDict()
         self._prints: OrderedDict[str, LogTail] = OrderedDict()
+        self._health: ClusterHealth | None = None
+        self._next_health_s = 0.0
 
     def answer(self, question: str) -> Any:
         """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
@@ -206,7 +219,20 @@ class ClusterSource:
             values = {**values, "runs": self._past.other_runs(values)}
         else:
             raise KeyError(question)
+        if kind != "prints":
+            values = {**values, "health": self._recent_health().as_dict()}
         return {**values, "where": self._where}
+
+    def _recent_health(self) -> ClusterHealth:
+        """Return the health that all views share, and examine the ring if it is old."""
+        if self._health is None or time.monotonic() >= self._next_health_s:
+            self._next_health_s = time.monotonic() + HEALTH_S_MAX  # other views need not wait
+            try:
+                self._ring()
+            except ClusterError as error:
+                self._health, self._next_health_s = ClusterHealth.of_error(error), 0.0
+        assert self._health is not None
+        return self._health
 
     def _all_jobs(self) -> dict[str, Any]:
         survey = self._survey
@@ -226,15 +252,19 @@ class ClusterSource:
         }
 
     def _ring(self) -> dict[str, Any]:
-        members = self._access.recent_members()
-        if len(members) <= SMALL_RING:
-            return ring_view(
-                collect_ring_report(self._access, [member.address for member in members])
-            )
-        survey = self._survey
-        survey.refresh()
-        replicas = self._access.cluster.replicas
-        return large_ring_view(survey.members, survey.nodes, survey.silent, replicas)
+        """Return the view of the ring, and note its health."""
+        start_s = time.monotonic()
+        if len(self._access.recent_members()) <= SMALL_RING:
+            report = survey_ring(self._access)
+            view, self._health = ring_view(report), ClusterHealth.of_ring(report)
+        else:
+            self._survey.refresh()
+            members, nodes, silent = self._survey.snapshot()
+            view = large_ring_view(members, nodes, silent, self._access.cluster.replicas)
+            self._health = ClusterHealth.of_nodes(nodes, silent)
+        pause_s = min(HEALTH_S_MAX, (time.monotonic() - start_s) / SHARE_MAX)
+        self._next_health_s = time.monotonic() + max(REFRESH_S, pause_s)
+        return view
 
     def _watch_job(self, job_id: str) -> JobViewCache:
         with self._lock:

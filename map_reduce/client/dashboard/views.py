@@ -11,7 +11,9 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.client.cluster.findings import without_rule
 from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.client.cluster.status import usage_fields
 from map_reduce.client.dashboard.time_left import time_left
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.history.records import build_job_report
@@ -256,7 +258,7 @@ def ring_view(report: RingReport) -> JsonObject:
     return {
         "nodes": sorted(nodes, key=lambda node: float(node["at"])),
         "whole": report.whole,
-        "flaws": [*report.wrong, *report.flaws][:10],
+        "flaws": [*map(without_rule, report.wrong), *report.flaws][:10],
         "replicas": min(report.replicas, len(report.health.arcs)),
         "blocks": sum(arc.blocks for arc in report.health.arcs),
         "short": report.health.short,
@@ -310,6 +312,7 @@ def _node_view(member: Member, node: NodeStatus | None) -> JsonObject:
         "known": node is not None,
     }
     if node is None:
+        view |= {"cpu": None, "memory": None, "disk": None}
         return {**view, "slots": 0, "busy": 0, "blocks": 0, "bytes": 0, "jobs": []}
     mastered = [line for line in node.jobs if line.progress.phase != "watched"]
     return {
@@ -318,6 +321,7 @@ def _node_view(member: Member, node: NodeStatus | None) -> JsonObject:
         "busy": node.slots_busy,
         "blocks": node.blocks,
         "bytes": node.block_bytes,
+        **usage_fields(node),
         "version": f"{node.version}, Python {node.python}",
         "jobs": [(line.job_id, line.name, line.progress.phase) for line in mastered[-20:]],
     }

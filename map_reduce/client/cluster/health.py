@@ -1,0 +1,87 @@
+"""The health of a cluster: the one value that commands, the dashboard and scripts all show."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from map_reduce.client.cluster.findings import (
+    Finding,
+    diagnose_nodes,
+    diagnose_ring,
+    exit_status,
+    format_findings,
+)
+from map_reduce.client.cluster.ring_report import RingReport, survey_ring
+from map_reduce.errors import ClusterError
+from map_reduce.messages import NodeStatus
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Session
+
+
+@dataclass(frozen=True)
+class ClusterHealth:
+    """What is wrong with a cluster. ``str()`` gives the problems, and what to do about them.
+
+    Attributes:
+        problems: the worst first.
+        seen_at_s: when the nodes were asked, in seconds since 1970.
+    """
+
+    problems: tuple[Finding, ...] = ()
+    seen_at_s: float = field(default_factory=time.time)
+
+    @classmethod
+    def of_ring(
+        cls, report: RingReport, nodes: int | None = None, *, complete: bool = False
+    ) -> ClusterHealth:
+        """Judge a ring. For the arguments, see :func:`diagnose_ring`."""
+        return cls(tuple(diagnose_ring(report, nodes, complete=complete)))
+
+    @classmethod
+    def of_nodes(
+        cls, nodes: Mapping[Member, NodeStatus], silent: Mapping[Member, str]
+    ) -> ClusterHealth:
+        """Judge by what nodes say of themselves, if a ring is too large to examine it often."""
+        return cls(tuple(diagnose_nodes(nodes, silent)))
+
+    @classmethod
+    def of_error(cls, error: ClusterError) -> ClusterHealth:
+        """Return the health of a cluster that cannot be asked."""
+        return cls((Finding("ring", "", str(error)),))
+
+    @property
+    def healthy(self) -> bool:
+        """Whether there is no problem."""
+        return not self.problems
+
+    @property
+    def status(self) -> int:
+        """The exit status of ``map-reduce ring``: 0, or the lowest of all problems."""
+        return exit_status(self.problems)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return plain values, for JSON."""
+        return {
+            "healthy": self.healthy,
+            "status": self.status,
+            "problems": [problem.as_dict() for problem in self.problems],
+            "seen_at_s": round(self.seen_at_s, 3),
+        }
+
+    def above(self, text: str) -> str:
+        """Return the output of a command, with the problems at its top."""
+        return text if self.healthy else f"{self}\n\n{text}"
+
+    def __str__(self) -> str:
+        return "\n".join(format_findings(self.problems)) or "the cluster is healthy"
+
+
+def check_health(access: Session) -> ClusterHealth:
+    """Ask all nodes. If none answers, that is the problem."""
+    try:
+        return ClusterHealth.of_ring(survey_ring(access))
+    except ClusterError as error:
+        return ClusterHealth.of_error(error)

@@ -1,0 +1,76 @@
+"""Measures how much of its processors and memory a machine uses."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from map_reduce.util.machine import MEMINFO, CgroupMemory
+
+STAT = Path("/proc/stat")
+
+INTERVAL_S_MIN = 1.0
+"""Over a shorter time, the kernel's ticks say little."""
+
+
+class MachineLoad(NamedTuple):
+    """The use of a machine. A total of 0 means that the system does not tell."""
+
+    processors_busy: float = 0.0
+    processors: int = 0
+    memory_used_bytes: int = 0
+    memory_bytes: int = 0
+
+
+class LoadMeter:
+    """Measures the load since the previous measurement. Safe to use from many threads."""
+
+    def __init__(self, stat: Path = STAT) -> None:
+        self._stat = stat
+        self._lock = threading.Lock()
+        self._ticks: tuple[int, int] | None = None
+        self._measured_s = -math.inf
+        self._load = MachineLoad()
+
+    def measure(self) -> MachineLoad:
+        """Return the load; it can be a second old."""
+        with self._lock:
+            if time.monotonic() >= self._measured_s + INTERVAL_S_MIN:
+                self._measured_s = time.monotonic()
+                count = os.cpu_count() or 1
+                self._load = MachineLoad(self._busy_processors(count), count, *_measure_memory())
+            return self._load
+
+    def _busy_processors(self, count: int) -> float:
+        before, now = self._ticks, _read_ticks(self._stat)
+        self._ticks = now
+        if before is None or now is None or now[1] <= before[1]:
+            return min(count, os.getloadavg()[0])
+        return count * min(1.0, max(0.0, (now[0] - before[0]) / (now[1] - before[1])))
+
+
+def _read_ticks(stat: Path) -> tuple[int, int] | None:
+    """Return the busy ticks and all ticks of all processors; None if this is not Linux."""
+    try:
+        with open(stat, "rb") as file:
+            ticks = [int(word) for word in file.readline().split()[1:9]]
+    except OSError:
+        return None
+    idle, waiting_for_disks = ticks[3:5]
+    return sum(ticks) - idle - waiting_for_disks, sum(ticks)
+
+
+def _measure_memory() -> tuple[int, int]:
+    """Return used and all bytes: of a container that has a limit, or else of the machine."""
+    if (room := CgroupMemory().look()) is not None:
+        return max(0, room.limit_bytes - room.left_bytes), room.limit_bytes
+    try:
+        sizes_kb = dict(line.split()[:2] for line in MEMINFO.read_text().splitlines())
+        total_kb, free_kb = int(sizes_kb["MemTotal:"]), int(sizes_kb["MemAvailable:"])
+    except (OSError, KeyError):
+        return 0, 0
+    return (total_kb - free_kb) << 10, total_kb << 10
