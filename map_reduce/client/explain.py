@@ -321,7 +321,7 @@ class Explanation:
 
     def _phase_rows(self) -> list[tuple[str, str, str]]:
         estimated = self.kind == "estimated"
-        is_single_task = self.splits.count <= 1
+        is_single_task = self.splits.count <= 1 and (estimated or self.map_tasks.count <= 1)
         at_most = "at most " if estimated else ""
         maps = self.splits.count if estimated else self.map_tasks.count
         rows = [

@@ -159,13 +159,13 @@ class JobProgress(NamedTuple):
             fraction=fraction,
             remaining_s=remaining_s,
         )
-        return (
-            _PipelineProgress.with_stages(snapshot, stages, progress.calls) if stages else snapshot
-        )
+        if stages or progress.calls is not None:
+            return _PipelineProgress.with_stages(snapshot, stages, progress.calls)
+        return snapshot
 
 
 class _PipelineProgress(JobProgress):
-    """Keeps the stages beside the tuple, since programs unpack a fixed number of elements."""
+    """Keeps stages and calls beside the tuple, since programs unpack a fixed number of elements."""
 
     _stages: tuple[StageInfo, ...] = ()
     _calls: CallProgress | None = None

@@ -102,6 +102,10 @@ class AttemptHost:
     """This process's worker processes for attempts, by hash seed."""
 
     def __init__(self) -> None:
+        self.begin_anew()
+
+    def begin_anew(self) -> None:
+        """Have no processes. A fork must call this, since those that it knows are its parent's."""
         self._changed = threading.Condition()
         self._workers: dict[int, NodeWorkers] = {}
         self._attempts: dict[EngineFuture, AttemptId] = {}
@@ -221,6 +225,7 @@ def _take(data: OutputData) -> bytes:
 
 HOST = AttemptHost()
 atexit.register(HOST.leave)
+os.register_at_fork(after_in_child=HOST.begin_anew)
 
 
 def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:

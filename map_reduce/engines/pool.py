@@ -349,7 +349,8 @@ class EnginePool:
 
     def _failed(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"
-        message = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {reason}"
+        attempt = task.order.shown_attempt
+        message = f"the engine could not run {attempt}: {type(error).__name__}: {reason}"
         self._report(task, Failed(Failure(ClusterError.__name__, message), retry=True), None)
 
     def _report(self, task: Assignment, outcome: Outcome, output: Path | None) -> None:

@@ -126,7 +126,7 @@ def run_attempt(
         output; for others if the results are large. The name of a MapOutput, and of the BlockRef of
         large results, is empty: the node adds it. After a failure there is no file.
     """
-    attempt = order.attempt
+    attempt = order.shown_attempt
     tracker.window = create_window(order.work)
     advice = memory_advice(order.memory_mb_max)
     try:

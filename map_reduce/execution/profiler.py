@@ -54,6 +54,7 @@ def _in_package(*names: str) -> tuple[str, ...]:
 
 _WORKER_FILES = _in_package("execution/", "pipeline/", "workers/", "readers/")
 _READER_FILES = _in_package("readers/", "execution/batches.py")
+_AWAITING_CALLS_FILES = _in_package("execution/calls/reorder_buffer.py")
 _HELPER_FILES = _in_package("messages/", "pickling/", "util/", "writers")
 _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 _SITE_PACKAGES = tuple(
@@ -82,6 +83,8 @@ def find_activity(files: Sequence[str]) -> Activity:
     if _count_user_frames(files):
         return Activity.USER_CODE
     caller = next((file for file in files if file.startswith(_WORKER_FILES)), "")
+    if caller.startswith(_AWAITING_CALLS_FILES):  # the user's function runs in other threads
+        return Activity.USER_CODE
     return Activity.READING if caller.startswith(_READER_FILES) else Activity.GROUPING
 
 

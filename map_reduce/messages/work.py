@@ -127,6 +127,7 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     is_output: bool  # on standard output
     raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
     stage: int = 0
+    hides_stage: bool = False
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
@@ -283,6 +284,12 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     side_inputs: tuple[SideInput, ...] = ()
     workers_per_node: Count = 0  # 0: no limit
     gpus_per_worker: Count = 0
+    hides_stage: bool = False  # see ``StagePlan.is_hidden``
+
+    @property
+    def shown_attempt(self) -> AttemptId:
+        """The attempt as messages name it."""
+        return msgspec.structs.replace(self.attempt, stage=0) if self.hides_stage else self.attempt
 
 
 class Counts(msgspec.Struct, frozen=True, array_like=True):

@@ -67,7 +67,7 @@ def describe_timeout(
         TaskTimeoutError,
         summary,
         position.describe(),
-        format_attempt(node, order.attempt),
+        format_attempt(node, order.shown_attempt),
         "if this work needs more time, raise the limit for the job, as in Options(timeout_s=600), "
         "or for all jobs with MAX_TASK_TIMEOUT (environment variable MR_MAX_TASK_TIMEOUT, in "
         "seconds)",
@@ -84,7 +84,7 @@ def describe_crash(
     ``killed``: whether by SIGKILL, for which the current record need not be the cause.
     """
     summary = f"the worker process ended: {cause_of_exit}"
-    where = (position.describe(), format_attempt(node, order.attempt))
+    where = (position.describe(), format_attempt(node, order.shown_attempt))
     if "SIGILL" in cause_of_exit:  # the node's processor lacks an instruction
         return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
@@ -95,7 +95,7 @@ def describe_crash(
 def describe_set_up_failure(order: StartAttempt, node: str, text: str, is_local: bool) -> Failed:
     """The outcome of an attempt in which a ``per_worker`` function failed. It blames no record."""
     headline, newline, details = text.partition("\n")
-    message = f"{headline}\n  {format_attempt(node, order.attempt)}{newline}{details}"
+    message = f"{headline}\n  {format_attempt(node, order.shown_attempt)}{newline}{details}"
     return Failed(Failure(FunctionError.__name__, message), retry=is_local, is_local=is_local)
 
 
@@ -103,7 +103,7 @@ def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: s
     """Describe an attempt for which no process could be started."""
     summary = f"no worker process could be started in {tries} tries: {reason}"
     return _failed(
-        JobError, summary, format_attempt(node, order.attempt), retry=True, is_local=True
+        JobError, summary, format_attempt(node, order.shown_attempt), retry=True, is_local=True
     )
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from concurrent.futures import Future, ThreadPoolExecutor
+import multiprocessing
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 
 import msgspec
 import pytest
@@ -103,3 +104,12 @@ def test_an_invalid_engine_is_refused(given):
 def test_an_address_has_a_port(given):
     with pytest.raises(ConfigError, match="write HOST:PORT"):
         ServerInterface(given)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_fork_does_not_use_the_workers_of_its_parent():
+    forks = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+    for executor in (ThreadPoolExecutor(1), forks):
+        with executor, ServerInterface(executor, quiet=True) as server:
+            assert server.startup([0], to_itself, count).result(WAIT_S) == {0: 1}

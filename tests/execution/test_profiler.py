@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from map_reduce.execution.calls import reorder_buffer
 from map_reduce.execution.map import mapper
 from map_reduce.execution.profiler import (
     Activity,
@@ -23,6 +24,7 @@ OURS = mapper.__file__
 READY_MADE = OURS.replace("execution/map/mapper.py", "reducers.py")
 READER = OURS.replace("execution/map/mapper.py", "readers/csv_rows.py")
 HELPER = OURS.replace("execution/map/mapper.py", "pickling/pickler.py")
+AWAITING_CALLS = reorder_buffer.__file__
 LIBRARY = codecs.__file__
 INSTALLED = LIBRARY.replace("codecs.py", "site-packages/tool.py")
 USERS = "/home/me/job.py"
@@ -80,6 +82,7 @@ def test_real_frames():
         ([OURS, READER, INSTALLED, LIBRARY], Activity.READING),
         ([OURS, HELPER], Activity.GROUPING),
         ([OURS, LIBRARY], Activity.GROUPING),
+        ([OURS, AWAITING_CALLS, LIBRARY], Activity.USER_CODE),
         ([OURS, USERS, HELPER], Activity.USER_CODE),
         ([INSTALLED, LIBRARY], Activity.USER_CODE),
     ],

@@ -130,3 +130,14 @@ def test_wrong_limits_are_refused_where_they_are_written(read):
     ]:
         with pytest.raises(kind, match=message):
             write()
+
+
+def test_an_exit_in_a_task_of_the_function_does_not_end_the_event_loop(read):
+    async def leave():
+        raise SystemExit(3)
+
+    async def delegate(number):
+        return await asyncio.create_task(leave())
+
+    with pytest.raises(MapError, match="SystemExit: 3"):
+        read([1]).map(delegate).start().result(60)

@@ -1,10 +1,12 @@
 """Jobs of ``startup`` whose map has limits for its calls behave like any other."""
 
 import asyncio
+import sys
+import time
 
 import pytest
 
-from map_reduce import JobHandle, Options, origin, reducers
+from map_reduce import JobHandle, Options, ServerInterface, origin, reducers
 from map_reduce.errors import BadKeyError, BadPairError, FunctionError, MapError, ReduceError
 from map_reduce.testing import sequential, simulate
 
@@ -56,6 +58,33 @@ def test_its_user_sees_no_stages_and_each_record_once(server):
     job.wait()
     assert type(server.attach(job.id)) is JobHandle
     assert (job.progress.stages, job.progress.records, job.name) == ((), 4, "async_words")
+
+
+def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    def fail(key, line):
+        print(line)
+        raise ValueError
+
+    with ServerInterface("embedded", slots=1) as server:
+        with pytest.raises(MapError, match=r"on node \S+ map task 0, attempt 1"):
+            server.startup(["a"], fail, total, options=LIMITED).result()
+    assert "[map 0] a" in capsys.readouterr().out
+
+
+def test_progress_shows_the_calls(server):
+    async def wait(key, line):
+        await asyncio.Event().wait()
+
+    job = server.startup(LINES, wait, total)
+    deadline_s = time.monotonic() + 60
+    try:
+        while not (job.progress.calls and job.progress.calls.in_flight):
+            assert time.monotonic() < deadline_s
+            time.sleep(0.02)  # progress can only be polled
+    finally:
+        job.cancel()
 
 
 def test_a_sort_calls_each_record_once(server, calls):
@@ -118,7 +147,7 @@ def test_bad_records_have_their_own_keys_and_values(server):
 
 def test_a_failed_reduce_can_be_replayed(server):
     job = server.startup(LINES, async_words, lambda key, values: 1 / 0)
-    with pytest.raises(ReduceError, match="in reduce"):
+    with pytest.raises(ReduceError, match=r"(?s)in reduce.*on node \S+ reduce task 0"):
         job.result()
     with pytest.raises(ZeroDivisionError):
         job.replay()

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from map_reduce.calls import CONCURRENCY_MAX, is_async
@@ -37,8 +37,15 @@ def get_event_loop() -> asyncio.AbstractEventLoop:
 @functools.cache
 def _start_event_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="calls", daemon=True).start()
+    threading.Thread(target=_run_forever, args=(loop,), name="calls", daemon=True).start()
     return loop
+
+
+def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        # From a task, these two also end the loop. Whoever awaits that task still gets them.
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
 
 
 class _CallClock:

@@ -284,5 +284,5 @@ def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Faile
         log.exception("%s could not be started", order.attempt)
     lost = (error.source,) if isinstance(error, LostSource) else ()
     kind = "BlockMissingError" if isinstance(error, MapReduceError) else "ClusterError"
-    message = f"node {node} could not fetch what {order.attempt} needs: {error}"
+    message = f"node {node} could not fetch what {order.shown_attempt} needs: {error}"
     return Failed(Failure(kind, message), True, lost, is_local=isinstance(error, OSError))

@@ -408,6 +408,7 @@ class JobMaster:
         ends = yield from self._with_retries(journal.read_stage_ends)
         if ends is None:
             return False
+        hides_stage = spec.plan is not None and spec.plan.is_hidden
         with self._lock:
             for end, ref in ends:
                 stages.advance(end, ref)
@@ -433,7 +434,13 @@ class JobMaster:
         with self._lock:
             self._scheduler = scheduler
         self._orders = Orders(
-            context.orders, me.address, spec, journal.epoch, context.task_timeout_s, self.put
+            context.orders,
+            me.address,
+            spec,
+            journal.epoch,
+            context.task_timeout_s,
+            self.put,
+            hides_stage=hides_stage,
         )
         self._search = RestoredWorkSearch(self.job_id, first, self.put)
         self._start_stage(first)

@@ -39,6 +39,7 @@ class Orders:
         me: the address to which nodes report attempts.
         timeout_s: the attempts' time limit if the job sets none.
         on_event: called with each answer, as an event.
+        hides_stage: whether messages about attempts leave out the number of their stage.
     """
 
     def __init__(
@@ -49,7 +50,10 @@ class Orders:
         epoch: int,
         timeout_s: float,
         on_event: Callable[[Event], object],
+        *,
+        hides_stage: bool = False,
     ) -> None:
+        self._hides_stage = hides_stage
         self._post = post
         self._me = me
         self._spec = spec
@@ -75,6 +79,7 @@ class Orders:
             side_inputs=side_inputs,
             workers_per_node=spec.rules.workers_per_node,
             gpus_per_worker=spec.rules.gpus_per_worker,
+            hides_stage=self._hides_stage,
         )
         answered = partial(self._on_start_answer, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, answered)

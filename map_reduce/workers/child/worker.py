@@ -227,7 +227,10 @@ class WorkerProcess:
                 watch.begin(time.monotonic())
                 outcome, path = run_attempt(*arguments, small)
         except BaseException as error:  # noqa: BLE001  user code can raise anything
-            outcome, path = describe_exception(error, run.order.attempt, self._node, mb_max), None
+            outcome, path = (
+                describe_exception(error, run.order.shown_attempt, self._node, mb_max),
+                None,
+            )
         self._running = None
         self._trackers.pop(run.number, None)
         if trace is not None:
@@ -248,7 +251,7 @@ class WorkerProcess:
             ended = Ended(run.number, outcome, path is not None, recycle, small_output, written)
             self._connection.send(ended)
         except ProtocolError as error:
-            failed = describe_exception(error, run.order.attempt, self._node)
+            failed = describe_exception(error, run.order.shown_attempt, self._node)
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 

@@ -162,6 +162,7 @@ class OutputReader:
             is_output=stream.is_output,
             raw=b"" if raw == f"{text}\n".encode() else raw,
             stage=0 if self._loading else attempt.stage,
+            hides_stage=order.hides_stage,
         )
 
 

@@ -224,7 +224,9 @@ class Slot:
             return self._supervise(task)
         except Exception as error:  # noqa: BLE001  the attempt needs an outcome
             self._end_worker()
-            return crashes.describe_exception(error, task.order.attempt, self._launch.node), None
+            return crashes.describe_exception(
+                error, task.order.shown_attempt, self._launch.node
+            ), None
 
     def _send_run(self, task: Assignment) -> None:
         """Send the task to the process, which is ready, to run now or next."""
