@@ -12,6 +12,7 @@ from engines_here import Threads
 from map_reduce import ServerInterface
 from map_reduce.engines import Returned, host
 from map_reduce.errors import ClusterError, ConfigError
+from map_reduce.util.scratch import remove_abandoned
 
 WAIT_S = 60
 
@@ -113,3 +114,4 @@ def test_a_fork_does_not_use_the_workers_of_its_parent():
     for executor in (ThreadPoolExecutor(1), forks):
         with executor, ServerInterface(executor, quiet=True) as server:
             assert server.startup([0], to_itself, count).result(WAIT_S) == {0: 1}
+    remove_abandoned()  # a fork ends without cleaning up

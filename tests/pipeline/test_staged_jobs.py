@@ -67,9 +67,9 @@ def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
         print(line)
         raise ValueError
 
-    with ServerInterface("embedded", slots=1) as server:
-        with pytest.raises(MapError, match=r"on node \S+ map task 0, attempt 1"):
-            server.startup(["a"], fail, total, options=LIMITED).result()
+    raises = pytest.raises(MapError, match=r"on node \S+ map task 0, attempt 1")
+    with ServerInterface("embedded", slots=1) as server, raises:
+        server.startup(["a"], fail, total, options=LIMITED).result()
     assert "[map 0] a" in capsys.readouterr().out
 
 
