@@ -261,6 +261,7 @@ def test_mistakes_are_named():
         NodeConfig(gpus="all")
 
 
+@pytest.mark.long
 def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
 
@@ -315,6 +316,7 @@ def test_gpus_are_found(tmp_path, monkeypatch):
     assert find_gpus("none") == ()
 
 
+@pytest.mark.long
 def test_threads_are_limited_to_a_workers_share_unless_the_user_has_set_them(monkeypatch):
     for name in THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -350,6 +352,7 @@ with ServerInterface(slots=os.cpu_count()) as server:
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="it counts threads in /proc")
+@pytest.mark.long
 def test_numpy_starts_no_threads_in_workers():
     pytest.importorskip("numpy")
     env = {name: value for name, value in os.environ.items() if name not in THREAD_VARIABLES}

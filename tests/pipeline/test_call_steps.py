@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from map_reduce import Options, Retry, maps, origin
+from map_reduce import Options, Retry, ServerInterface, maps, origin
 from map_reduce.errors import ConfigError, FunctionError, MapError
 
 pytestmark = pytest.mark.long
@@ -113,10 +113,11 @@ def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
         asyncio.run(as_in_a_notebook())
 
 
-def test_a_bad_record_before_the_batches_does_not_make_them_smaller(read, tmp_path):
+def test_a_bad_record_before_the_batches_does_not_make_them_smaller(tmp_path):
     (path := tmp_path / "numbers.txt").write_text("1\nx\n2\n3\n")
-    numbers = read(path, options=Options(on_bad_record="skip:1")).map(int)
-    assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
+    with ServerInterface("embedded", slots=1, quiet=True) as server:  # so no task is divided
+        numbers = server.read(path, options=Options(on_bad_record="skip:1")).map(int)
+        assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
 
 
 def test_wrong_limits_are_refused_where_they_are_written(read):

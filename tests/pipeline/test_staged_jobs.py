@@ -82,7 +82,7 @@ def test_progress_shows_the_calls(server):
     try:
         while not (job.progress.calls and job.progress.calls.in_flight):
             assert time.monotonic() < deadline_s
-            time.sleep(0.02)  # progress can only be polled
+            assert not job.wait(0.02)
     finally:
         job.cancel()
 
