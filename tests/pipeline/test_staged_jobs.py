@@ -7,7 +7,14 @@ import time
 import pytest
 
 from map_reduce import JobHandle, Options, ServerInterface, origin, reducers
-from map_reduce.errors import BadKeyError, BadPairError, FunctionError, MapError, ReduceError
+from map_reduce.errors import (
+    BadKeyError,
+    BadPairError,
+    FunctionError,
+    JobTimeoutError,
+    MapError,
+    ReduceError,
+)
 from map_reduce.testing import sequential, simulate
 
 pytestmark = pytest.mark.long
@@ -82,7 +89,8 @@ def test_progress_shows_the_calls(server):
     try:
         while not (job.progress.calls and job.progress.calls.in_flight):
             assert time.monotonic() < deadline_s
-            assert not job.wait(0.02)
+            with pytest.raises(JobTimeoutError):
+                job.wait(0.02)
     finally:
         job.cancel()
 
