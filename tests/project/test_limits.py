@@ -71,7 +71,7 @@ TRANSPORT = inspect.signature(PyroTransport).parameters
         ("an item of a JSON array", [ITEM_CHARACTERS_MAX >> 20]),
         ("archives in archives", [NESTED_MAX]),
         ("counters of a job", [COUNTERS_MAX, NAME_CHARACTERS_MAX]),
-        ("bad records that are listed", [BAD_RECORDS_KEPT_MAX]),
+        ("bad records in `job.skipped`", [BAD_RECORDS_KEPT_MAX]),
         (
             "connections to a node",
             [
