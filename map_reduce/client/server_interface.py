@@ -98,7 +98,7 @@ class ServerInterface:
             this machine.
         slots: number of worker processes of an embedded node; by default one for each processor.
         progress: whether to show a progress bar; None: on terminals only.
-        quiet: do not say on standard error which cluster is used.
+        quiet: do not say on standard error which cluster is used, and what was recognised in files.
         prints: file for what functions print on an embedded node, each line labelled with its task.
             None: standard output and standard error, with labels only on terminals and in
             notebooks. On a cluster, use :meth:`JobHandle.logs`.
@@ -122,6 +122,7 @@ class ServerInterface:
         self._lock = threading.Lock()
         self._last: JobHandle | None = None
         self._access, self.where = open_session(address, certs, slots)
+        self._access.is_quiet = quiet
         if self._access.is_embedded:
             self._access.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()

@@ -94,6 +94,9 @@ class Session:
         self.python = python
         self.flags = ""
         """The flags from :func:`flags_for` for this cluster."""
+        self.is_quiet = False
+        self.notices: set[str] = set()
+        """What the user was told about input files; nothing is told if ``is_quiet``."""
         self.cluster_id = cluster_id
         self.cluster = cluster
         self._entries = tuple(entries)
