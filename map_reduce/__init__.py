@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from map_reduce.pickling.skipped_records import SkippedRecord
     from map_reduce.pipeline.collection import Pipeline
     from map_reduce.pipeline.handle import PipelineHandle
+    from map_reduce.workers.per_worker import per_worker
 
 __all__ = [
     "Cache",
@@ -59,6 +60,7 @@ __all__ = [
     "counter",
     "maps",
     "origin",
+    "per_worker",
     "reducers",
 ]
 
@@ -71,6 +73,7 @@ _HOMES = {
     "pickling.skipped_records": ("SkippedRecord",),
     "pipeline.collection": ("Pipeline",),
     "pipeline.handle": ("PipelineHandle",),
+    "workers.per_worker": ("per_worker",),
 }
 """The modules of names that are not in :mod:`map_reduce.files`."""
 
