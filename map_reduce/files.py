@@ -29,9 +29,13 @@ if TYPE_CHECKING:
         errors: str
         storage_options: Mapping[str, Any] | None
 
-    class _CsvKeywords(_FileKeywords, total=False):
+    class _CsvKeywords(TypedDict, total=False):
+        encoding: str | None
+        errors: str
+        storage_options: Mapping[str, Any] | None
+        decimal: str | None
         separator: str | None
-        skip_lines: int
+        skip_lines: int | None
         escape: str | None
         quotes: bool
 else:
@@ -98,12 +102,16 @@ class Csv(Files[int, _Record]):
     """CSV and TSV files as input: ``map(line_number, row)``.
 
     Args:
-        paths, encoding, errors, storage_options: as for :class:`Files`.
+        paths, errors, storage_options: as for :class:`Files`.
+        encoding: by default UTF-8, or cp1252 for a file that is evidently in it.
         header: True, the default: the first row names the columns, and ``row`` is a dict of texts.
             A list of names, for files without such a row: the same. False: ``row`` is a list.
         separator: text between columns; by default the one that fits the first rows: a comma,
             semicolon, bar or tab.
-        skip_lines: number of lines above the first row, such as a title.
+        skip_lines: number of lines above the first row; by default those of a title or of comments
+            above the names.
+        decimal: "." or ",": the decimal mark for ``maps.fields(…, number=…)``; by default the one
+            that the numbers show.
         escape: the character before quotes within quoted fields, such as ``"\\\\"`` in files that
             Spark has written. By default they are doubled.
         quotes: False if quotes are text like any other, as in many TSV files.
@@ -118,6 +126,8 @@ class Csv(Files[int, _Record]):
     skip_lines: int = 0
     escape: str | None = None
     quotes: bool = True
+    decimal: str | None = None
+    _guessed: tuple[str, ...] = field(default=(), repr=False)
 
     @overload
     def __init__(
@@ -148,13 +158,18 @@ class Csv(Files[int, _Record]):
         *paths: str | os.PathLike[str],
         header: bool | Sequence[str] = True,
         separator: str | None = None,
-        skip_lines: int = 0,
+        skip_lines: int | None = None,
         escape: str | None = None,
         quotes: bool = True,
-        encoding: str = "utf-8",
+        decimal: str | None = None,
+        encoding: str | None = None,
         errors: str = "strict",
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
+        given = {"skip_lines": skip_lines, "encoding": encoding}
+        object.__setattr__(self, "_guessed", tuple(name for name in given if given[name] is None))
+        skip_lines = 0 if skip_lines is None else skip_lines
+        encoding = "utf-8" if encoding is None else encoding
         super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)  # type: ignore[misc]
         names = () if isinstance(header, bool | str) else tuple(header)
         if not isinstance(header, bool) and not (
@@ -175,6 +190,9 @@ class Csv(Files[int, _Record]):
             isinstance(escape, str) and re.fullmatch(r"[!#-/:-@[-`{-~]", escape)
         ):
             raise ConfigError(f"escape is {escape!r}; it is one character, usually '\\\\'")
+        if decimal not in (None, ".", ","):
+            raise ConfigError(f"decimal is {decimal!r}; it is '.' or ','")
+        object.__setattr__(self, "decimal", decimal)
         object.__setattr__(self, "header", names or header)
         object.__setattr__(self, "separator", separator)
         object.__setattr__(self, "skip_lines", skip_lines)
@@ -185,7 +203,13 @@ class Csv(Files[int, _Record]):
         names = self.header if isinstance(self.header, tuple) else ()
         form = {"named": self.header is not False, "columns": names, "skip": self.skip_lines}
         marks = {"separator": self.separator or "", "escape": self.escape or ""}
-        return {"kind": "csv", "quoted": self.quotes, **form, **marks}
+        guesses = {
+            "guesses_title": "skip_lines" in self._guessed and self.header is True,
+            "guesses_encoding": "encoding" in self._guessed and self.errors == "strict",
+            "has_given_names": bool(names),
+            "decimal": self.decimal or "",
+        }
+        return {"kind": "csv", "quoted": self.quotes, **form, **marks, **guesses}
 
 
 @dataclass(frozen=True, init=False)

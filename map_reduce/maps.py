@@ -14,8 +14,8 @@ Each is a function ``map(key, value)``. You can call it directly to see what a j
 
 Each pair has the counted item as its key and 1 as its value, so ``reducers.count`` and
 ``reducers.sum`` give the same result. Other reducers need real values: ``fields`` can take these
-from another field. These functions do not guess: a line without the field is an error, so you
-notice a wrong separator at once, and ``007`` stays text unless you ask for a number.
+from another field. A line without the field is an error, so you notice a wrong separator at once,
+and ``007`` stays text unless you ask for a number.
 """
 
 from __future__ import annotations
@@ -23,10 +23,20 @@ from __future__ import annotations
 import math
 import operator
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
-from map_reduce.errors import FunctionError, did_you_mean, shown
+from map_reduce.counters import counter
+from map_reduce.errors import FunctionError, did_you_mean, shortened, shown
+from map_reduce.util.column_names import find_name
+from map_reduce.util.written_numbers import (
+    NULL_TEXTS,
+    UNKNOWN,
+    DecimalMarkError,
+    parse_number,
+    parse_plain_number,
+)
 
 __all__ = ["fields", "lines", "lower_words", "matches", "words"]
 
@@ -78,6 +88,7 @@ def fields(
     *,
     value: Field | None = None,
     number: Field | None = None,
+    decimal: str | None = None,
 ) -> Fields:
     """Return a map function that gives a field of each line or row: ``(field, 1)``.
 
@@ -93,12 +104,20 @@ def fields(
             :meth:`str.split`.
         value: the field to return unchanged instead of 1: for ``distinct``, ``last``, ``collect``.
         number: a field that is a number, to return instead of 1: for ``sum``, ``mean``, ``max``.
-            Text becomes an int or a float; Decimals and fractions keep all their digits.
+            Text becomes an int or a float; Decimals and fractions keep all their digits. The
+            text can have thousands separators and a currency sign. An empty cell or a null gives
+            no pair; a counter of the job says how many there were.
+        decimal: "." or ",": the decimal mark of ``number``; by default the one that a sample of
+            the files shows.
 
     Raises:
         FunctionError: there can be no such field or separator.
     """
-    return Fields(field, separator, value, number)
+    if decimal not in (None, ".", ",") or (decimal and number is None):
+        raise FunctionError(
+            f"maps.fields(…, decimal={shown(decimal)}): decimal is '.' or ',', and needs number="
+        )
+    return Fields(field, separator, value, number, decimal or UNKNOWN)
 
 
 class _ConfiguredMap:
@@ -153,6 +172,7 @@ class Fields(_ConfiguredMap):
         is_single: whether the key is a single field, and not a tuple.
         value: the field for the value; None: the value is 1.
         is_number: whether the value must be a number.
+        decimal: what is known of its decimal mark (``util/written_numbers.py``).
         pick: the same as a plain function, which is faster to call.
     """
 
@@ -162,6 +182,7 @@ class Fields(_ConfiguredMap):
         separator: str | None,
         value: Field | None,
         number: Field | None,
+        decimal: str = UNKNOWN,
     ) -> None:
         several = isinstance(field, list | tuple)
         self.fields: tuple[Any, ...] = tuple(field) if several else (field,)  # type: ignore[arg-type]
@@ -169,11 +190,14 @@ class Fields(_ConfiguredMap):
         self.separator = separator
         self.value = value if number is None else number
         self.is_number = number is not None
+        self.decimal = decimal
         arguments = [shown(field)]
         arguments += [] if separator is None else [shown(separator)]
         arguments += [] if value is None else [f"value={shown(value)}"]
         arguments += [] if number is None else [f"number={shown(number)}"]
-        super().__init__(f"fields({', '.join(arguments)})", field, separator, value, number)
+        super().__init__(
+            f"fields({', '.join(arguments)})", field, separator, value, number, decimal
+        )
         self.all = self.fields if self.value is None else (*self.fields, self.value)
         if value is not None and number is not None:
             raise FunctionError(f"{self!r}: pass value or number, not both")
@@ -194,6 +218,19 @@ class Fields(_ConfiguredMap):
     def __call__(self, key: Any, record: Any) -> MappedPairs:
         return self.pick(None, record)
 
+    def with_decimal(self, mark: str) -> Fields:
+        """Return the same function for numbers with this decimal mark."""
+        field, separator, value, number, _ = self._arguments
+        return Fields(field, separator, value, number, mark)
+
+    def find_values(self, records: Iterable[Any]) -> Iterator[Any]:
+        """Yield the field for the value, unchanged, of those records that have it."""
+        assert self.value is not None
+        for record in records:
+            parts = record.split(self.separator) if isinstance(record, str) else record
+            with suppress(TypeError, ValueError):
+                yield self._get_field(parts, record, self.value)
+
     def _make_picker(self) -> Callable[[Any, Any], MappedPairs]:
         """Return a function that takes the usual records as directly as one written by hand."""
         has_names = all(type(field) is str for field in self.all)
@@ -204,6 +241,7 @@ class Fields(_ConfiguredMap):
         get_key = _tuple_getter(places[: len(self.fields)])
         is_single, has_value, is_number = self.is_single, self.value is not None, self.is_number
         row_type = dict if has_names else list
+        mark, has_points = self.decimal, self.decimal in (UNKNOWN, ".")
 
         def pick(key: Any, record: Any) -> MappedPairs:
             if type(record) is row_type:
@@ -215,8 +253,8 @@ class Fields(_ConfiguredMap):
             try:
                 value = parts[value_place] if has_value else 1
                 if is_number and type(value) is str:
-                    if "." not in value:
-                        value = int(value) if value.isdecimal() else _parse_number(value)
+                    if "." not in value or not has_points:
+                        value = int(value) if value.isdecimal() else parse_number(value, mark)
                     elif (value := float(value)) - value:  # it is infinite
                         return self._pick_checked(key, record)
                 elif is_number and type(value) is not float and type(value) is not int:
@@ -236,6 +274,9 @@ class Fields(_ConfiguredMap):
                 return []
         values = [self._get_field(parts, record, field) for field in self.all]
         value = 1 if self.value is None else values.pop()
+        if self.is_number and _is_null(value):
+            counter(f"rows without a value in {shortened(repr(self.value), 60)}").add()
+            return []
         return [(values[0] if self.is_single else tuple(values), self._to_number(value))]
 
     def _get_field(self, parts: Any, record: Any, field: Field) -> Any:
@@ -244,6 +285,8 @@ class Fields(_ConfiguredMap):
         named = isinstance(parts, Mapping)
         if named and field in parts:
             return parts[field]
+        if named and (spelled := find_name(field, parts)) is not None:
+            return parts[spelled]
         if named:
             hint = did_you_mean(str(field), map(str, parts)) or f"; it has {_format_names(parts)}"
             raise ValueError(f"{self!r}: the row has no field {field!r}{hint}")
@@ -266,15 +309,22 @@ class Fields(_ConfiguredMap):
         if not self.is_number or isinstance(value, int | float):
             return value
         try:
-            return (
-                _parse_number(value)
-                if isinstance(value, str | bytes | bytearray)
-                else _exact_number(value)
-            )
+            if isinstance(value, str):
+                return parse_number(value, self.decimal)
+            is_bytes = isinstance(value, bytes | bytearray)
+            return parse_plain_number(value) if is_bytes else _exact_number(value)
+        except DecimalMarkError as error:
+            raise ValueError(
+                f"{self!r}: field {self.value!r} is {shown(value)}, {error} in fields(…)"
+            ) from None
         except (TypeError, ValueError):
             raise ValueError(
                 f"{self!r}: field {self.value!r} is not a number, but {shown(value)}"
             ) from None
+
+
+def _is_null(value: Any) -> bool:
+    return value is None or (isinstance(value, str) and value.strip() in NULL_TEXTS)
 
 
 def _tuple_getter(places: list[Any]) -> Callable[[Any], Any]:
@@ -286,17 +336,6 @@ def is_ready_made(function: Any) -> bool:
     """Return whether this is one of the map functions of this module."""
     is_plain = any(function is known for known in (words, lower_words, lines))
     return is_plain or isinstance(function, _ConfiguredMap)
-
-
-def _parse_number(text: str | bytes | bytearray) -> int | float:
-    """Return the number in a text. Raises ValueError if there is none, or it is too large."""
-    try:
-        return int(text)
-    except ValueError:
-        number = float(text)
-    if math.isinf(number) and any(letter.isdigit() for letter in ascii(text.strip())):
-        raise ValueError("the number is too large for a float")
-    return number
 
 
 def _exact_number(value: Any) -> Any:

@@ -73,8 +73,8 @@ read_sign(const char **at, const char *end)
     return is_negative;
 }
 
-RowEnd
-parse_number(const char *start, const char *end, Cell *number)
+static inline RowEnd
+parse_marked_number(const char *start, const char *end, int numbers, Cell *number)
 {
     static const double powers[] = {1e0,  1e1,  1e2,  1e3,  1e4,  1e5,  1e6,  1e7,  1e8,  1e9,  1e10, 1e11,
                                     1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18, 1e19, 1e20, 1e21, 1e22};
@@ -88,7 +88,10 @@ parse_number(const char *start, const char *end, Cell *number)
         *number = (Cell){.kind = CELL_INT, .bits = is_negative ? 0 - digits : digits};
         return count && count <= DIGITS_MAX && digits <= INT64_MAX ? ROW_ADDED : ROW_NOT_PLAIN;
     }
-    if (*at == '.') {
+    if (numbers == NUMBERS_WHOLE) {
+        return ROW_NOT_PLAIN;
+    }
+    if (*at == (numbers == NUMBERS_WITH_COMMA ? ',' : '.')) {
         at++;
         count += places = read_digits(&at, end, &digits);
     }
@@ -111,10 +114,16 @@ parse_number(const char *start, const char *end, Cell *number)
         value = divide_exactly(digits, places);
     }
     else {
-        return parse_with_python(start, end, number);
+        return numbers == NUMBERS_WITH_COMMA ? ROW_NOT_PLAIN : parse_with_python(start, end, number);
     }
     *number = float_cell(is_negative ? -value : value);
     return ROW_ADDED;
+}
+
+RowEnd
+parse_number(const char *start, const char *end, Cell *number)
+{
+    return parse_marked_number(start, end, NUMBERS_WITH_POINT, number);
 }
 
 /* Append a cell to the words. */
@@ -172,7 +181,7 @@ add_row(Cells *cells, const Cell *wanted)
         value.kind = cell->kind;
         value.bits = cell->bits;
         if (cell->kind == CELL_TEXT && cells->is_number) {
-            end = parse_number(cell->text, cell->text + cell->length, &value);
+            end = parse_marked_number(cell->text, cell->text + cell->length, cells->is_number, &value);
         }
         else if (cell->kind == CELL_TEXT) {
             value.bits = cells->word_count;

@@ -27,6 +27,9 @@ enum {
     CELL_KINDS = 256,
 };
 
+/* Which texts are read as numbers; readers/columns/cells.py has the same. 0: the value need not be a number. */
+enum { NUMBERS_WITH_POINT = 1, NUMBERS_WITH_COMMA, NUMBERS_WHOLE };
+
 #define FIELDS_MAX 16
 #define SCANNED_BYTES_MAX ((Py_ssize_t)1 << 27) /* so that positions in words fit in 32 bits */
 
@@ -54,7 +57,7 @@ typedef struct {
     uint64_t *words;
     size_t row_count, row_room, word_count, word_room;
     int fields, keys; /* how many cells of a row are wanted, and how many of them make the key */
-    int is_number;    /* whether the value must be a number */
+    int is_number;    /* 0, or which numbers the value can be */
 } Cells;
 
 /* The outcome of adding a row. ROW_FAILED: an exception. */

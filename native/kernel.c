@@ -23,7 +23,7 @@
 #include "table_type.h"
 
 /* Increase this when the arguments or results of a function change; util/native.py accepts no other version. */
-#define VERSION 17
+#define VERSION 18
 
 static int
 init_module(PyObject *module)

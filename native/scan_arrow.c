@@ -113,7 +113,7 @@ scan_arrow(PyObject *module, PyObject *args)
     PyObject *descriptions;
     Py_ssize_t rows, row;
     int keys, is_number, count = 0;
-    if (!PyArg_ParseTuple(args, "O!ipnn", &PyTuple_Type, &descriptions, &keys, &is_number, &rows, &row)) {
+    if (!PyArg_ParseTuple(args, "O!iinn", &PyTuple_Type, &descriptions, &keys, &is_number, &rows, &row)) {
         return NULL;
     }
     if (row < 0 || row > rows) {

@@ -332,7 +332,7 @@ scan_json(PyObject *module, PyObject *args)
     PyObject *names;
     Py_ssize_t start;
     int keys, is_number;
-    if (!PyArg_ParseTuple(args, "O!ipy*n", &PyTuple_Type, &names, &keys, &is_number, &data, &start)) {
+    if (!PyArg_ParseTuple(args, "O!iiy*n", &PyTuple_Type, &names, &keys, &is_number, &data, &start)) {
         return NULL;
     }
     Members wanted;

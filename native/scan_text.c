@@ -131,7 +131,7 @@ scan_lines(PyObject *module, PyObject *args)
     Py_ssize_t start, length;
     int keys, is_number;
     const char *separator;
-    if (!PyArg_ParseTuple(args, "O!ipy#y*n", &PyTuple_Type, &fields, &keys, &is_number, &separator, &length, &data,
+    if (!PyArg_ParseTuple(args, "O!iiy#y*n", &PyTuple_Type, &fields, &keys, &is_number, &separator, &length, &data,
                           &start)) {
         return NULL;
     }
@@ -179,7 +179,7 @@ scan_csv(PyObject *module, PyObject *args)
     Py_ssize_t start, width;
     int keys, is_number;
     CsvText text;
-    if (!PyArg_ParseTuple(args, "O!ipcppnO!y*n", &PyTuple_Type, &fields, &keys, &is_number, &text.separator,
+    if (!PyArg_ParseTuple(args, "O!iicppnO!y*n", &PyTuple_Type, &fields, &keys, &is_number, &text.separator,
                           &text.is_quoted, &text.skips_spaces, &width, &PyTuple_Type, &headers, &data, &start)) {
         return NULL;
     }

@@ -111,8 +111,7 @@ def _add_run(commands: Any) -> None:
     add(
         "--encoding",
         action=StoreOnce,
-        default="utf-8",
-        help="encoding of the files (default utf-8)",
+        help="encoding of the files (default utf-8; for CSV also cp1252)",
     )
     add(
         "--input-format",
@@ -146,6 +145,12 @@ def _add_run(commands: Any) -> None:
         type=int,
         metavar="N",
         help="skip N lines above the first row of CSV",
+    )
+    add(
+        "--decimal",
+        action=StoreOnce,
+        metavar="SIGN",
+        help="the decimal mark of numbers in CSV: '.' or ','",
     )
     add(
         "--escape",

@@ -17,7 +17,13 @@ from msgspec.structs import replace
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
-from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
+from map_reduce.client.inputs.describe import (
+    describe_input,
+    describe_inputs,
+    pin_inputs,
+    recognise_inputs,
+)
+from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.messages import JobStatus
@@ -59,7 +65,7 @@ def start_job(
         pinned = pin_inputs(data)
         for part in pinned:
             undo.callback(part.let_go)
-        sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+        job, sources = _describe(access, job, data)
         slots, loads = access.capacity()
         submitted = submit(access, job, sources, slots, loads)
         undo.pop_all()
@@ -74,6 +80,13 @@ def start_job(
         reads=pinned,
         job=job,
     )
+
+
+def _describe(access: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
+    """Return the job and its inputs, with what is recognised in their files."""
+    sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+    sources, function = recognise_inputs(access, sources, job.map)
+    return job if function is job.map else replace(job, map=function), sources
 
 
 def find_submitted(access: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
@@ -115,14 +128,14 @@ def estimate_job(
         for part in pin_inputs(data):
             cleanup.callback(part.let_go)
         slots, loads = access.capacity()
-        sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+        job, sources = _describe(access, job, data)
         sample = sampling.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
         reuse = ""
         each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
         if job.call_policy is not None:  # its calls are cached one by one, so they are not lost
             submit = partial(submit, records_max=each)
         elif job.options.cache:
-            sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+            job, sources = _describe(access, job, data)
             reuse = cached_jobs.forecast_reuse(access, job, sources, slots)
             job = replace(job, options=replace(job.options, cache=False))
         submitted = submit(access, job, [sample], slots, loads)

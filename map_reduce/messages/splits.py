@@ -84,6 +84,12 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     quoted: bool = True  # whether quotes of CSV enclose fields
     texts: tuple[str, ...] = ()  # of tables: columns in names of folders that are not all numbers
     header: tuple[str, ...] = ()  # of CSV: the names as they are written, if ``columns`` differ
+    guesses_title: bool = False  # of CSV: lines above the names are still to be looked for
+    title_lines: int = 0  # of CSV: how many were found
+    guesses_encoding: bool = False  # of CSV: UTF-8 can still become cp1252; cp1252 is a guess
+    has_given_names: bool = False  # of CSV: ``columns`` are the user's
+    any_spelling: bool = False  # of CSV: ``row[name]`` also finds other spellings of a name
+    decimal: str = ""  # of CSV: the decimal mark that the user has named
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):

@@ -35,6 +35,7 @@ from map_reduce.pipeline.plan import (
     keep_batch,
 )
 from map_reduce.pipeline.planner import Planned
+from map_reduce.pipeline.recognition import recognise_feed
 from map_reduce.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.pipeline.sources import PipelineSource
 from map_reduce.shipping.items import pickle_items
@@ -139,6 +140,7 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
+                feed, data = recognise_feed(self._runner.access, feed, data)
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     yield _Round(feed, pieces, source)
 

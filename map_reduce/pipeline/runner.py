@@ -21,6 +21,7 @@ from map_reduce.job import Job, Options
 from map_reduce.pipeline.handle import PipelineHandle
 from map_reduce.pipeline.plan import PipelinePlan
 from map_reduce.pipeline.planner import NAME_CHARACTERS_MAX, Planned
+from map_reduce.pipeline.recognition import recognise_plan
 from map_reduce.pipeline.sources import PipelineSource
 from map_reduce.pipeline.tasks.program import PipelineProgram, list_parts
 from map_reduce.session.cluster import Session
@@ -86,7 +87,8 @@ class PipelineRunner:
             stored = [source.stored for source in sources if source.stored is not None]
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
-            return self.submit(planned.plan, inputs, options, name, stored, source_names)
+            plan, inputs = recognise_plan(self.access, planned.plan, inputs)
+            return self.submit(plan, inputs, options, name, stored, source_names)
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
@@ -100,6 +102,7 @@ class PipelineRunner:
             _in_whole_batches(plan, number, source.describe(options.skip is not None, names))
             for number, source in enumerate(sources)
         ]
+        plan, inputs = recognise_plan(self.access, plan, inputs)
         name, source_names = name_plan(plan, sources[0].name), [source.name for source in sources]
         cache = reuse.PipelineCache(self.access, plan, inputs, source_names, options, name)
         return cache.forecast(self.access.capacity()[0])

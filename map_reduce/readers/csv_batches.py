@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.readers.csv_dialect import BYTE_ORDER_MARK
 from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.windows_text import find_contradiction
 from map_reduce.util.native import CompiledCsvParser, compiled, count_line_ends
 
 BATCH_LINES = 1 << 9
@@ -94,7 +95,7 @@ def _divide(
 ) -> Iterator[tuple[list[Any], int, bool]]:
     """Yield the rows or texts of complete lines, each list with its end in ``data``, and with
     whether it is parsed."""
-    if parser is None:
+    if parser is None or find_contradiction(data, lines.format):
         yield _without_marks(lines.decoded(data)), len(data), False
         return
     texts: list[Any] = []  # all lines, if there is an unusual one

@@ -21,6 +21,7 @@ from map_reduce.readers.csv_dialect import (
 )
 from map_reduce.readers.csv_quotes import swallows_rows, with_doubled_quotes
 from map_reduce.readers.csv_separator import QUOTED_TO_END, SEPARATORS, detect_separator, with_space
+from map_reduce.readers.csv_title import count_title_lines
 from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.lines import Lines, PieceAt, decode_leniently
@@ -96,6 +97,13 @@ def detect_header(
             line_sizes.append(size_bytes)
             yield from (f"{text}\n" for text in lines.decoded(line))
 
+    def sample_lines() -> list[str]:
+        """Return some lines, from the one that was read last on."""
+        return [
+            decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
+            for data, _ in islice(pieces_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
+        ]
+
     remaining = texts()
     line = next(islice(remaining, rows.skip, None), "")
     separator = rows.separator
@@ -109,17 +117,20 @@ def detect_header(
         )
     if not line:
         return format, start + sum(line_sizes), len(line_sizes)
-    number = len(line_sizes) - 1
     if match := _OTHER_FORMAT.match(line):
         description, advice = _OTHER_FORMATS[match[0].lower()]
         raise InputUnreadableError(
             f"{path!r} is not CSV but {description}: {shortened(line.strip())!r}. {advice}"
         )
+    sample, title_lines = sample_lines(), 0
+    if rows.guesses_title:
+        with long_fields():
+            above = count_title_lines(sample, separator, rows.quoted)
+        if above:
+            line = next(islice(remaining, above - 1, None))
+            sample, title_lines = sample_lines(), len(line_sizes) - 1
+    number = len(line_sizes) - 1
     where = f"line {number} of {path!r}"
-    sample = [
-        decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
-        for data, _ in islice(pieces_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
-    ]
     if not separator:
         with long_fields():
             separator = detect_separator(sample, rows, path, number)
@@ -147,6 +158,8 @@ def detect_header(
         separator=separator,
         columns=columns,
         skip=0,
+        guesses_title=False,
+        title_lines=title_lines,
         header=() if header == columns else header,
     )
     return msgspec.structs.replace(format, rows=detected), start + size_bytes, lines

@@ -40,9 +40,12 @@ from map_reduce.readers.csv_quotes import (
     swallows_rows,
     with_doubled_quotes,
 )
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.line_endings import LineEnds, quote_finder
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.windows_text import WINDOWS, guess_encoding
+from map_reduce.util.column_names import AnySpellingRow
 
 ROW_LINES_MAX = 1 << 20
 
@@ -78,6 +81,10 @@ class CsvRows(RecordKind):
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
+        if format.rows.guesses_encoding and format.encoding != WINDOWS:
+            is_cut = len(first) >= DETECTION_BYTES
+            sample = first.rpartition(format.line_end.encode())[0] if is_cut else first
+            format = guess_encoding(b"" if start else sample, format)  # a mark is no guess
         return detect_header(first, format, start, path)
 
     def unwrapped(
@@ -161,6 +168,15 @@ class CsvReader:
 
     def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
         """Do what :meth:`RecordKind.read` does."""
+        batches = self._read(pieces, first_line)
+        if not self._lines.format.rows.any_spelling:
+            return batches
+        return (
+            (numbers, [AnySpellingRow(row) if type(row) is dict else row for row in rows], read)
+            for numbers, rows, read in batches
+        )
+
+    def _read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
         pending: list[Any] = []  # lines whose first row may be incomplete
         first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
@@ -339,8 +355,9 @@ class CsvReader:
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
         width = len(self._columns)
+        is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
         if (
-            not any(row)
+            not (any(row) or is_empty_cell)
             or row in (self._names, self._header)
             or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
         ):
@@ -363,6 +380,12 @@ class CsvReader:
             return (
                 f"{'It may be a remark' if len(row) == 1 else cause}: correct the file, or leave "
                 'such lines out with Options(on_bad_record="skip:10") or --on-bad-record skip:10'
+            )
+        if self._lines.format.rows.has_given_names:
+            return (
+                f"It has {len(row)}. header= and --header name the columns of the input, not of "
+                "the results: leave that out if the file has a row of names, or else name all "
+                f"columns. If {self._separator!r} is not the separator, pass the right one"
             )
         if len(row) == len(self._columns) + 1:
             names = shortened(repr(["row", *self._columns]), 100)

@@ -132,6 +132,11 @@ class Lines:
         if self._decoder:
             ended = data.endswith(self.ends.mark)
             return split_lines(self._decoder.decode(data, final=not ended))
+        if self.format.rows.guesses_encoding:
+            from map_reduce.readers.windows_text import find_contradiction  # late: only for CSV
+
+            if error := find_contradiction(data, self.format):
+                raise error
         text = data.decode(self.format.encoding, self.format.errors)
         if self.format.line_end == "\n":
             return split_lines(text)
@@ -161,9 +166,15 @@ class Lines:
         byte = error.object[error.start]
         offset = self._offset + error.start
         packed = " of its decompressed text" if self._packed else ""
+        advice = encoding_advice(self.path, error)
+        if self.format.rows.guesses_encoding:
+            advice = (
+                f"{encoding} was a guess; pass the right one as encoding= or --encoding, or leave "
+                'such lines out with Options(on_bad_record="skip:10")'
+            )
         return InputEncodingError(
             f"{self.path} is not {encoding}: byte 0x{byte:02x} at offset {offset}{packed}: "
-            f"{error.reason}. {encoding_advice(self.path, error)}"
+            f"{error.reason}. {advice}"
         )
 
 

@@ -17,10 +17,11 @@ the group's first rows too, and skips them. That is fast compared to making dict
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate, pairwise
+from types import MappingProxyType
 from typing import Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
@@ -29,6 +30,7 @@ from map_reduce.readers.partition_columns import parse_partition_columns
 from map_reduce.readers.pyarrow_import import import_pyarrow
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.storage.unpacking import detect_packing
+from map_reduce.util.column_names import find_name
 
 BUFFER_BYTES = 1 << 20
 
@@ -93,9 +95,11 @@ class TableFile:
 
     Attributes:
         names: the names of its columns.
+        wanted_names: the user's spelling for each of the chosen columns, if one differs.
     """
 
     names: list[str]
+    wanted_names: Mapping[str, str] = MappingProxyType({})
     _index: tuple[str, range] | None = None
 
     def __init__(self, file_size: int, sizes: list[int]) -> None:
@@ -291,6 +295,11 @@ def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> Tab
         duplicate = next(name for name in table.names if table.names.count(name) > 1)
         raise InputUnreadableError(f"{path!r} has several columns {duplicate!r}; rename them")
     available = {*table.names, *parse_partition_columns(path, columns, table.names)}
+    spelled = tuple(find_name(name, available) or name for name in columns)
+    if spelled != columns and len({*spelled}) == len({*columns}):
+        table = open_table(file, split, spelled)
+        table.wanted_names = dict(zip(spelled, columns, strict=True))
+        return table
     if missing := [name for name in columns if name not in available]:
         raise InputUnreadableError(
             f"{path!r} has no column {missing[0]!r}; it has {', '.join(map(repr, table.names))}"

@@ -20,6 +20,7 @@ from map_reduce.readers.pyarrow_import import import_pyarrow
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.table_files import batch_bytes, open_table, reporting_damage
+from map_reduce.util.column_names import find_name
 
 GROUP_PARTS_MAX = 8
 """How many parts a group is cut into. For each part, a worker also reads the ones before it."""
@@ -63,7 +64,10 @@ class TableRows(RecordKind):
         """
         columns = self.rows.columns
         table = open_table(file, split, columns)
+        renamed = table.wanted_names
+        columns = (*renamed,) or columns
         names = columns or [*table.names, *parse_partition_columns(split.path, None, table.names)]
+        needed = tuple(dict.fromkeys(find_name(name, names) or name for name in needed))
         is_narrow = bool(needed) and not self.batches and {*needed} <= {*names}
         if is_narrow:
             columns = needed
@@ -84,6 +88,8 @@ class TableRows(RecordKind):
                 for name, value in partition_values.items():
                     column = import_pyarrow().repeat(value, batch.num_rows)
                     batch = batch.append_column(name, column)
+                if renamed:
+                    batch = batch.rename_columns([renamed[name] for name in batch.schema.names])
                 rows = batch if self.batches else simplify(batch)
                 if (
                     pending and rows.schema != pending[0].schema

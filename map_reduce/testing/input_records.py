@@ -9,13 +9,19 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
+from map_reduce.client.inputs.describe import (
+    describe_input,
+    list_inputs,
+    pin_inputs,
+    recognise_inputs,
+)
 from map_reduce.client.inputs.file_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.item_splits import stable_items
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import read_batches, record_origin
+from map_reduce.maps import Fields
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.shipping.items import pickle_items, unpickle
 
@@ -47,6 +53,7 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
             one.as_source() if isinstance(one, StoredInput) else describe_input(one)
             for one in parts
         ]
+        sources = recognise_inputs(None, sources)[0]
         for part, source in zip(parts, sources, strict=True):
             if isinstance(source, ItemInput):
                 yield from _read_items(source, keep)
@@ -54,6 +61,14 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
                 yield from _read_files(source)
             else:
                 yield from _read_ring(source, part.fetch_block)
+
+
+def recognise_map(data: Any, function: Any) -> Any:
+    """Return the map function with the decimal mark that a job would recognise in the input."""
+    if not (type(function) is Fields and function.is_number):
+        return function
+    parts = (part for part in list_inputs(data) if not isinstance(part, StoredInput))
+    return recognise_inputs(None, [describe_input(part) for part in parts], function)[1]
 
 
 def _read_items(source: ItemInput, keep: bool) -> Iterator[InputRecord]:

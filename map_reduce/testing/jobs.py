@@ -27,7 +27,7 @@ from map_reduce.errors import MapReduceError
 from map_reduce.files import Files
 from map_reduce.job import MapFunction, ReduceFunction
 from map_reduce.testing.cluster import ChaosCluster
-from map_reduce.testing.input_records import SentRecord, copy_records, read_records
+from map_reduce.testing.input_records import SentRecord, copy_records, read_records, recognise_map
 from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.util.blocking import call_and_wait
 
@@ -80,6 +80,7 @@ def run_under_chaos(
         AssertionError: the result differs, or the job failed; the message has the differences, the
             seed, and the faults.
     """
+    map = recognise_map(data, map)
     records = list(read_records(data, keep=True))
     reads_files = _are_files(data)
     sent = data if reads_files else copy_records(records)

@@ -9,7 +9,7 @@ from typing import Any
 from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.reducers import Reducer, as_reducer
-from map_reduce.testing.input_records import InputRecord, read_records
+from map_reduce.testing.input_records import InputRecord, read_records, recognise_map
 from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.ordering import in_order
 
@@ -41,6 +41,7 @@ def sequential(
     ...            lambda word, counts: sum(counts))
     {'a': 1, 'b': 2}
     """
+    map = recognise_map(data, map)
     with closing(read_records(data)) as records:
         return run_loop(records, map, reduce, combine, sort, sort_values)
 

@@ -72,25 +72,25 @@ class CompiledColumns(Protocol):
     """
 
     def scan_lines(
-        self, indexes: tuple[int, ...], keys: int, is_number: bool, separator: bytes, data: bytes,
+        self, indexes: tuple[int, ...], keys: int, numbers: int, separator: bytes, data: bytes,
         start: int, /,
     ) -> Scanned:  # fmt: skip
         """Scan lines with fields. An empty separator means white space."""
 
     def scan_csv(
-        self, indexes: tuple[int, ...], keys: int, is_number: bool, separator: bytes,
+        self, indexes: tuple[int, ...], keys: int, numbers: int, separator: bytes,
         is_quoted: bool, skips_spaces: bool, width: int, headers: tuple[tuple[bytes, ...], ...],
         data: bytes, start: int, /,
     ) -> Scanned:  # fmt: skip
         """Scan rows of CSV that have ``width`` cells, or any number for 0, and are no headers."""
 
     def scan_json(
-        self, names: tuple[bytes, ...], keys: int, is_number: bool, data: bytes, start: int, /
+        self, names: tuple[bytes, ...], keys: int, numbers: int, data: bytes, start: int, /
     ) -> Scanned:
         """Scan lines with JSON objects."""
 
     def scan_arrow(
-        self, columns: tuple[Any, ...], keys: int, is_number: bool, rows: int, start: int, /
+        self, columns: tuple[Any, ...], keys: int, numbers: int, rows: int, start: int, /
     ) -> Scanned:
         """Scan arrays of Arrow, as ``readers/columns/arrow.py`` describes them."""
 

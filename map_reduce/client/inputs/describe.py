@@ -39,8 +39,10 @@ from map_reduce.errors import (
     InputTypeError,
 )
 from map_reduce.files import Files
+from map_reduce.maps import Fields
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
+from map_reduce.session.cluster import Session
 
 
 def list_inputs(data: Any) -> Sequence[Any]:
@@ -72,6 +74,19 @@ def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInpu
         else describe_input(part, skip_unreadable, names)
         for part in list_inputs(data)
     ]
+
+
+def recognise_inputs(
+    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+) -> tuple[list[AnyInput], Any]:
+    """Return described inputs and their map function, with what samples of the files show
+    (``recognition.py``). The user is told of it through ``access``."""
+    has_csv = any(isinstance(one, FileInput) and one.format.rows.kind == "csv" for one in sources)
+    if not (has_csv or (type(function) is Fields and function.is_number)):
+        return [*sources], function
+    from map_reduce.client.inputs.recognition import recognise  # late: few jobs need it
+
+    return recognise(access, sources, function)
 
 
 def describe_input(

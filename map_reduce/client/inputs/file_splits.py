@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -355,12 +355,12 @@ def read_file_blocks(
             yield UnreadFile(files.name_of(path), str(error))
 
 
-def read_split_blocks(split: FileText, block_bytes: int) -> Iterator[TextBlock]:
+def read_split_blocks(split: FileText, block_bytes: int) -> Generator[TextBlock, None, None]:
     """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
     return _to_blocks(read_text_streams(split, block_bytes))
 
 
-def _to_blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:
+def _to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
     for path, format, start, number, pieces, packed in texts:
         lines = Lines(path, format, start, packed=packed)
         kind = get_record_kind(format)

@@ -11,13 +11,13 @@ from map_reduce.errors import (
 )
 from map_reduce.files import INPUT_FORMATS, Files
 
-INPUT_FLAGS = ("begin", "separator", "header", "skip_lines", "escape", "quotes")
+INPUT_FLAGS = ("begin", "separator", "header", "skip_lines", "escape", "quotes", "decimal")
 
 _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
 
 
 def files_from_flags(
-    format: str, paths: Iterable[str], encoding: str, flags: Mapping[str, str | int | None]
+    format: str, paths: Iterable[str], encoding: str | None, flags: Mapping[str, str | int | None]
 ) -> Files:
     """Return the input of ``map-reduce run``, by the name of its ``--input-format``.
 
@@ -41,6 +41,6 @@ def files_from_flags(
         raise ConfigError(f"--{flag} is not for --input-format {format}")
     if format == "bytes":
         arguments["binary"] = True
-    if format != "parquet":
+    if format != "parquet" and encoding is not None:
         arguments["encoding"] = encoding
     return INPUT_FORMATS[format](*paths, **arguments)

@@ -31,11 +31,23 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
             status = os.fstat(file.fileno())
             size = _last_complete_line(path, file, format, size, status.st_size)
             last = read_tail(file, size)
+        if format.rows.guesses_encoding and size > DETECTION_BYTES:
+            format = _with_guessed_encoding(path, file, format, size)
     except OSError as error:
         raise unreadable_error(path, error) from error
     stamp = FileStamp(path, status.st_dev, status.st_ino, size, status.st_mtime_ns)
     ending = tail_checksum(last, status)
     return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending), stamp
+
+
+def _with_guessed_encoding(path: str, file: OpenFile, format: TextFormat, size: int) -> TextFormat:
+    """Look beyond the first bytes, which are all that a reader sees before it begins."""
+    from map_reduce.readers.windows_text import guess_file_encoding  # late: only for CSV
+
+    first = file.read_at(0, DETECTION_BYTES)
+    if detect_packing(first, path):
+        return format
+    return guess_file_encoding(file.read_at, size, first, format)
 
 
 def _last_complete_line(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.item_splits import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -226,6 +227,8 @@ class InputSplitter:
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
+                if lasting or files.pipes:  # other files were looked at when the job began
+                    tell_recognised(self._access, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
                     contents.append(stable_files.describe_block(block))

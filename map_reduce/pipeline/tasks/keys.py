@@ -8,6 +8,7 @@ from typing import Any
 from map_reduce.errors import did_you_mean, shortened, shown
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.pipeline.plan import ItemKey
+from map_reduce.util.column_names import find_name
 
 KeyFunction = Callable[[Any], Any]
 
@@ -39,7 +40,7 @@ def _column_getter(name: str | int) -> KeyFunction:
 def _find_column(item: Any, name: str | int) -> Any:
     """Return a column of a dict, an attribute of an object, or the column of a row in a pair."""
     if isinstance(item, Mapping):
-        return item.get(name, _MISSING)
+        return item.get(name if name in item else find_name(name, item) or name, _MISSING)
     if type(item) is tuple and isinstance(name, str):
         return _find_in_pair(item, name)
     has_attributes = isinstance(name, str) and type(item).__module__ != "builtins"

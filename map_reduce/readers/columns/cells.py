@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from map_reduce.maps import Fields
 from map_reduce.reducers.decimal_runs import to_decimal
 from map_reduce.util.native_columns import CompiledCells
+from map_reduce.util.written_numbers import EITHER, UNKNOWN
 
 FIELDS_MAX = 16
 """How many cells of a row a scanner can pick."""
@@ -20,6 +21,9 @@ PLAIN_ROWS_MIN = 1 << 8
 INT, FLOAT, TEXT, BOOL, DATE = 0, 1, 2, 4, 8
 TIMESTAMPS = {"s": 9, "ms": 10, "us": 11}
 DECIMAL = 128  # plus the number of decimal places
+
+NUMBERS = {UNKNOWN: 1, ".": 1, ",": 2, EITHER: 3}
+"""For each decimal mark, the texts that a scanner reads as numbers; as in native/cells.h."""
 
 EPOCH = datetime.datetime(1970, 1, 1)
 TIME_UNITS = {
@@ -52,9 +56,10 @@ class WantedCells(NamedTuple):
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
 
     @property
-    def roles(self) -> tuple[int, bool]:
-        """For a scanner: how many cells make the key, and whether the value must be a number."""
-        return len(self.function.fields), self.function.is_number
+    def roles(self) -> tuple[int, int]:
+        """For a scanner: how many cells make the key, and which numbers the value can be."""
+        function = self.function
+        return len(function.fields), NUMBERS[function.decimal] if function.is_number else 0
 
 
 class ScannedRows(Sequence[Any]):

@@ -19,6 +19,7 @@ from map_reduce.readers.columns.cells import (
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import NumberedRecords
+from map_reduce.util.column_names import find_name
 from map_reduce.util.native import compiled, count_line_ends
 from map_reduce.util.native_columns import Scanned
 
@@ -82,9 +83,8 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
     assert compiled is not None
     rows, positions = lines.format.rows, _find_positions(wanted)
     if rows.named:
-        places = {name: at for at, name in enumerate(rows.columns)}
-        has_all = wanted.names and places.keys() >= {*wanted.names}
-        positions = tuple(places[name] for name in wanted.function.all) if has_all else ()
+        names = [find_name(name, rows.columns) for name in wanted.function.all]
+        positions = () if None in names else tuple(map(rows.columns.index, names))
     separator = rows.separator or ","
     skips_spaces = len(separator) > 1
     is_usual = separator.isascii() and separator[0] not in '"\r\n\0' + " " * skips_spaces
@@ -92,8 +92,8 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
         return None
     dialect = separator[0].encode(), rows.quoted, skips_spaces, len(rows.columns)
     headers = tuple(tuple(map(_encode, names)) for names in (rows.columns, rows.header))
-    keys, is_number = wanted.roles
-    scan_csv = partial(compiled.scan_csv, positions, keys, is_number, *dialect, headers)
+    keys, numbers = wanted.roles
+    scan_csv = partial(compiled.scan_csv, positions, keys, numbers, *dialect, headers)
     reader, quotes = CsvReader(lines), QuotedFields(lines.format)
 
     def scan(data: bytes, start: int) -> Scanned:

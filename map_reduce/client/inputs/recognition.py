@@ -1,0 +1,207 @@
+"""Looks at samples of a job's files for what a task cannot tell from its own split.
+
+These are the decimal mark of a column, and whether the files spell their names alike. The answers
+become part of the map function and of the files' format. So all tasks use the same ones, however
+the files are cut, and the cache tells results for different answers apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.file_splits import TextBlock, read_split_blocks
+from map_reduce.client.inputs.growing_files import snapshot_file
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
+from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
+from map_reduce.errors import InputError
+from map_reduce.maps import Fields
+from map_reduce.messages import BlockText, TextFormat
+from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.storage.local import open_file
+from map_reduce.session.cluster import Session
+from map_reduce.util.column_names import find_name, fold_name
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
+
+FILES_MAX = 24
+"""Of more files, this many are looked at, from the first to the last."""
+
+REMOTE_FILES_MAX = 2
+
+PLACES = 8
+"""The places that are read after the beginnings, in all files together; at least one in each."""
+
+PLACE_BYTES = 1 << 13
+
+_SAMPLED_KINDS = ("", "csv", "json")
+
+
+class _FileSample(NamedTuple):
+    name: str
+    format: TextFormat
+    records: list[Any]
+
+
+def recognise(
+    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+) -> tuple[list[AnyInput], Any]:
+    """Return the inputs and their map function with what was recognised, and tell the user."""
+    fields = function if type(function) is Fields else None
+    needs_mark = fields is not None and fields.is_number and not fields.decimal
+    samples = [
+        sample
+        for source in sources
+        if isinstance(source, FileInput)
+        and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else ("csv",))
+        for sample in _sample_files(source, with_records=needs_mark)
+    ]
+    findings: dict[str, str] = {}  # each with the first file that has it
+    for sample in samples:
+        for text in (*describe_guesses(sample.format), *_describe_spellings(sample, fields)):
+            findings.setdefault(text, sample.name)
+    if differing := _find_other_spelling(samples):
+        sources = [_with_any_spelling(source) for source in sources]
+        if fields is None:
+            findings["names that other files spell differently (header=, --header)"] = differing
+    if fields is not None and needs_mark:
+        mark = _find_given_mark(sources) or _choose_mark(samples, fields, findings)
+        function = fields.with_decimal(mark) if mark else fields
+    if access is not None and findings:
+        first, *others = dict.fromkeys(findings.values())
+        tell_recognised(access, f"{first} and other files" if others else first, findings)
+    return [*sources], function
+
+
+def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
+    paths = [path for path in files.paths if path not in files.pipes]
+    count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
+    for index in range(count):
+        path = paths[index * (len(paths) - 1) // max(1, count - 1)]
+        with suppress(InputError, OSError):  # the job reads the entire file and reports the error
+            yield from _sample_file(files, path, -(-PLACES // count) if with_records else 0)
+
+
+def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSample]:
+    if (whole := files.stored.get(path)) is None:
+        with open_file(path) as file:
+            whole = snapshot_file(path, file, files.format)[0]
+    with closing(read_split_blocks(whole, PLACE_BYTES)) as blocks:
+        first = next(blocks, None)
+    if first is None:
+        return
+    pieces = [first] if places else []
+    ends, after = line_ends(first.format), first.start + len(first.data)
+    if places and not (first.packed or path in files.stored) and after < whole.end:
+        starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
+        with open_file(path) as file:
+            for start in sorted({max(after - 4, start, 0) // 4 * 4 for start in starts}):
+                data = file.read_at(start, min(PLACE_BYTES + 4, whole.end - start))
+                end = len(data) if start + len(data) == whole.end else ends.last(data)
+                pieces.append(replace(first, data=data[ends.first(data) : end]))
+    records = [record for piece in pieces for record in _read_records(piece)]
+    yield _FileSample(first.path, first.format, records)
+
+
+def _read_records(block: TextBlock) -> list[Any]:
+    try:
+        return [record for _, record, *_ in block.records(len(block.data))]
+    except InputError:  # the place begins or ends within a quoted field
+        return []
+
+
+def _describe_spellings(sample: _FileSample, fields: Fields | None) -> Iterator[str]:
+    for name in fields.all if fields else ():
+        if (found := find_name(name, sample.format.rows.columns)) not in (None, name):
+            yield f"{found!r} as {name!r} (header=, --header)"
+
+
+def _find_other_spelling(samples: list[_FileSample]) -> str:
+    """Return the first file that spells a name differently than an earlier one, or ""."""
+    known: dict[str, str] = {}
+    for sample in samples:
+        columns = sample.format.rows.columns
+        if any(known.get(fold_name(name), name) not in columns for name in columns):
+            return sample.name
+        known |= {fold_name(name): name for name in columns}
+    return ""
+
+
+def _with_any_spelling(source: AnyInput) -> AnyInput:
+    if not (isinstance(source, FileInput) and source.format.rows.kind == "csv"):
+        return source
+    format = replace(source.format, rows=replace(source.format.rows, any_spelling=True))
+    stored = {path: replace(text, format=format) for path, text in source.stored.items()}
+    return replace(source, format=format, stored=stored)
+
+
+def _find_given_mark(sources: Sequence[AnyInput]) -> str:
+    """Return the mark that the user has named for the inputs; EITHER if they differ in that."""
+    marks = set()
+    for source in sources:
+        if isinstance(source, FileInput):
+            marks.add(source.format.rows.decimal)
+        elif isinstance(source, RingInput):
+            texts = (split for split in source.splits if isinstance(split, BlockText))
+            marks.update(text.format.rows.decimal for text in texts)
+    return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+
+
+def _choose_mark(samples: list[_FileSample], fields: Fields, findings: dict[str, str]) -> str:
+    """Return the decimal mark for all files, and add to ``findings`` what is worth telling."""
+    marks = set()
+    is_open = False
+    for sample in samples:
+        texts = {cell for cell in fields.find_values(sample.records) if type(cell) is str}
+        shown, doubtful = _find_marks(texts)
+        separator = sample.format.rows.separator or fields.separator or ""
+        likes_commas = separator.startswith(";")  # it is the separator where commas are decimal
+        if not shown and doubtful:
+            shown = _find_marks(_list_cells(sample.records))[0]
+            if len(shown) != 1 or ("," in shown and not likes_commas):
+                is_plain = not likes_commas and all(map(_is_plain, doubtful))
+                shown = {"." if is_plain else EITHER}
+        is_open = is_open or (likes_commas and not shown)
+        marks |= shown
+        if shown == {","} or (shown == {"."} and _is_point_notable(texts, doubtful)):
+            text = f"{MARK_NAMES[min(shown)]} in {fields.value!r} (decimal=, --decimal)"
+            findings.setdefault(text, sample.name)
+        elif shown >= MARK_NAMES.keys():
+            text = f"decimal points and commas in {fields.value!r} (decimal=, --decimal)"
+            findings.setdefault(text, sample.name)
+    if len(marks) > 1 or (is_open and "," not in marks):
+        return EITHER
+    return marks.pop() if marks else UNKNOWN
+
+
+def _find_marks(texts: set[str]) -> tuple[set[str], set[str]]:
+    """Return the marks that some texts show, and the texts whose value depends on the mark."""
+    shown, doubtful = set(), set()
+    for text in texts:
+        if "." not in text and "," not in text:
+            continue
+        if "." in text[-3:] and _is_plain(text):  # most numbers, so they are told quickly
+            shown.add(".")
+        elif len(values := read_both_ways(text)) == 1:
+            shown.update(values)
+        elif values:
+            doubtful.add(text)
+    return shown, doubtful
+
+
+def _list_cells(records: list[Any]) -> set[str]:
+    rows = (record.values() if isinstance(record, dict) else record for record in records)
+    tables = (row for row in rows if hasattr(row, "__iter__") and not isinstance(row, str))
+    return {cell for row in tables for cell in row if type(cell) is str}
+
+
+def _is_plain(text: str) -> bool:
+    return text.strip().lstrip("+-").replace(".", "", 1).isdecimal()
+
+
+def _is_point_notable(texts: set[str], doubtful: set[str]) -> bool:
+    """Whether commas are taken for thousands, or no number shows that points are decimal."""
+    with_signs = {text for text in texts if "." in text or "," in text}
+    return with_signs == doubtful or any("," in text for text in with_signs)

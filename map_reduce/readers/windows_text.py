@@ -1,0 +1,72 @@
+"""Recognises the code page in which Excel on Windows saves CSV in Western Europe and America.
+
+Nearly all bytes are valid in it, so a text also has to look like words of such a language. Damaged
+UTF-8 and other code pages do not, and remain errors.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+import msgspec
+
+from map_reduce.messages.splits import TextFormat
+
+WINDOWS = "cp1252"
+
+PLACES = 16
+
+PLACE_BYTES = 1 << 15
+
+_UTF_8 = re.compile(
+    rb"[\xc2-\xc5\xce-\xd1\xd7-\xd9\xe0-\xf4](?:(?<=[\xc2-\xd9])[\x80-\xbf]"
+    rb"|(?![\x85\xa0][\x94\xa0\xbb])[\x80-\xbf]{2})"
+)
+"""Characters of UTF-8, except those whose bytes are usual in cp1252, such as ``ß“`` and ``é »``."""
+
+_NOT_WESTERN = re.compile(
+    rb"[\0-\x08\x0e-\x19\x1c-\x1e\x81\x8d\x8f\x90\x9d\xff]"  # not text
+    rb"|[\xc2\xc3](?![A-Z])|\xe2\x80"  # UTF-8 that was cut off
+    rb"|[\xc0-\xff]{4}|(?<![A-Za-z])[\xc0-\xff]{3}|[\x80-\xff]{5}"  # another script
+    rb"|[A-Za-z][\x82-\x84\x86-\x89\x8b\x94\x98\x9b\xa1-\xa5\xb1\xb3\xb6\xb9\xbc-\xbf][a-z]"
+)
+"""The last line has signs within a word that are letters for DOS, Macs or Central Europe."""
+
+
+def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
+    """Return the format with the encoding that these whole lines have."""
+    if _is_windows_text(sample):
+        return msgspec.structs.replace(format, encoding=WINDOWS)
+    rows = msgspec.structs.replace(format.rows, guesses_encoding=False)
+    return msgspec.structs.replace(format, rows=rows)
+
+
+def guess_file_encoding(
+    read_at: Callable[[int, int], bytes], size: int, first: bytes, format: TextFormat
+) -> TextFormat:
+    """Guess from the ``first`` bytes of an uncompressed file, and from places up to its end."""
+    starts = (max(0, size * place // PLACES - PLACE_BYTES) for place in range(1, PLACES + 1))
+    pieces = [read_at(start, min(PLACE_BYTES, size - start)) for start in starts]
+    lines = [piece.partition(b"\n")[2] for piece in pieces]
+    whole = [*(piece.rpartition(b"\n")[0] for piece in (first, *lines[:-1])), lines[-1]]
+    sample = b"\n".join(whole)
+    return msgspec.structs.replace(format, encoding=WINDOWS) if _is_windows_text(sample) else format
+
+
+def find_contradiction(data: bytes, format: TextFormat) -> UnicodeDecodeError | None:
+    """Return an error if cp1252 is only a guess, and these lines have UTF-8."""
+    if not (format.rows.guesses_encoding and format.encoding == WINDOWS) or data.isascii():
+        return None
+    if (match := _UTF_8.search(data)) is None:
+        return None
+    reason = "this is UTF-8, but other lines are not, so the file mixes two encodings"
+    return UnicodeDecodeError(WINDOWS, data, match.start(), match.end(), reason)
+
+
+def _is_windows_text(sample: bytes) -> bool:
+    try:
+        sample.decode()
+    except UnicodeDecodeError:
+        return not (_UTF_8.search(sample) or _NOT_WESTERN.search(sample))
+    return False

@@ -1,0 +1,125 @@
+"""Reads numbers as people write them: ``7,50``, ``1.200,50 €``, ``($1,200.50)``, ``1'200``.
+
+Most texts show which sign is their decimal mark. Those like ``1.200`` and ``1,200`` do not, so the
+caller says what is known about their column:
+
+==============  ============================================================================
+``"."``, ``","``  this is the mark, and a text with the other one is an error
+``UNKNOWN``     what Python reads is read as by Python; decimal commas and ``1,200`` are errors
+``EITHER``      each text has to show its mark
+==============  ============================================================================
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import unicodedata
+from functools import cache
+
+UNKNOWN, EITHER = "", "either"
+
+NULL_TEXTS = frozenset(("", "NULL", "null", "\\N", "NA"))
+"""What spreadsheets, databases and R write for a missing value."""
+
+MARK_NAMES = {".": "decimal points", ",": "decimal commas"}
+
+_CURRENCY_WORDS = "EUR|USD|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK|kr|zł|Kč"
+
+
+class DecimalMarkError(ValueError):
+    """A text is a number, but its value depends on a decimal mark that is unknown or another."""
+
+
+def parse_number(text: str, mark: str = UNKNOWN) -> int | float:
+    """Return the number in a text.
+
+    Raises:
+        DecimalMarkError: its message continues a sentence about the text.
+        ValueError: there is no number, or it is too large.
+    """
+    if mark in (UNKNOWN, ".") or "." not in text:
+        try:
+            return parse_plain_number(text)
+        except ValueError:
+            pass  # it can still be written for people
+    values = read_both_ways(text)
+    if not values:
+        raise ValueError("it is not a number")
+    if mark in values:
+        return values[mark]
+    if len(set(values.values())) > 1:
+        raise DecimalMarkError(
+            f"which can be {values['.']} or {values[',']}; say which sign is the decimal mark, "
+            "with decimal='.' or decimal=','"
+        )
+    own, value = next(iter(values.items()))
+    if mark == EITHER or (mark == UNKNOWN and own == "."):
+        return value
+    raise DecimalMarkError(
+        f"but the column is read with {MARK_NAMES[mark or '.']}; if all of its numbers have "
+        f"{MARK_NAMES[own]}, pass decimal={own!r}"
+    )
+
+
+def parse_plain_number(text: str | bytes | bytearray) -> int | float:
+    """Return the number as Python reads it. Raises ValueError if there is none, or it is too
+    large."""
+    try:
+        return int(text)
+    except ValueError:
+        number = float(text)
+    if math.isinf(number) and any(letter.isdigit() for letter in ascii(text.strip())):
+        raise ValueError("the number is too large for a float")
+    return number
+
+
+def read_both_ways(text: str) -> dict[str, int | float]:
+    """Return the value of a text for each decimal mark with which it is a number."""
+    text = text.strip().replace("\N{MINUS SIGN}", "-")
+    if text.startswith("(") and text.endswith(")"):  # as accountants write a loss
+        text = f"-{text[1:-1]}"
+    if (parts := _outer_pattern().fullmatch(text)) is None:
+        return {}
+    sign = parts["first"] + parts["second"] + parts["last"]
+    currencies = [word for word in (parts["before"], parts["after"]) if word]
+    if len(sign) > 1 or len(currencies) > 1 or not all(map(_is_currency, currencies)):
+        return {}
+    values = {}
+    for mark in MARK_NAMES:
+        if match := _digits_pattern(mark).fullmatch(parts["digits"]):
+            whole = match["whole"].replace(match["group"] or match["lakh"] or " ", "")
+            rest = match["rest"].replace(",", ".")
+            try:
+                values[mark] = parse_plain_number(sign + whole + rest)
+            except ValueError:  # it is too large
+                return {}
+    return values
+
+
+def _is_currency(word: str) -> bool:
+    return word.isalpha() or unicodedata.category(word[-1]) == "Sc"
+
+
+@cache
+def _outer_pattern() -> re.Pattern[str]:
+    currency = rf"{_CURRENCY_WORDS}|(?:R|US|CA?|AU?|NZ|HK)\$|[^\w\s.,+-]"
+    return re.compile(
+        rf"(?P<first>[-+]?)\s?(?:(?P<before>{currency})\s*)?(?P<second>[-+]?)"
+        r"(?P<digits>[.,]?\d(?:[\d.,'\u2019\s]*\d)?(?:[eE][-+]?\d+)?)(?P<last>-?)"
+        rf"\s*(?P<after>{currency})?"
+    )
+
+
+@cache
+def _digits_pattern(mark: str) -> re.Pattern[str]:
+    other = "," if mark == "." else "."
+    thousands = (
+        rf"[1-9]\d{{0,2}}(?P<group>[{other}'\u2019 \xa0\u2009\u202f])\d{{3}}(?:(?P=group)\d{{3}})*"
+    )
+    indian = rf"[1-9]\d?(?:(?P<lakh>[{other}])\d\d)+(?P=lakh)\d{{3}}"
+    only_with_point = "" if mark == "." else "(?!)"
+    return re.compile(
+        rf"(?P<whole>\d*|{thousands}|{only_with_point}{indian})"
+        rf"(?P<rest>(?:[{mark}]\d+)?(?:[eE][-+]?\d+)?)"
+    )
