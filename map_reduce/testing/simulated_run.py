@@ -21,13 +21,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce.calls import is_async
 from map_reduce.counters import counting
 from map_reduce.job import Job, MapFunction, ReduceFunction
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
-from map_reduce.testing.input_records import copy_records, read_records
+from map_reduce.testing.input_records import copy_records, read_records, recognise_map
 from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
 from map_reduce.testing.simulator.run import JobVerdict, run_job_plan
@@ -105,6 +107,7 @@ class _SimulatedJob:
         data: Any,
         job: Job,
     ) -> None:
+        job = replace(job, map=recognise_map(data, job.map))
         records = list(read_records(data, keep=True))
         self._records = copy_records(records)
         # Pickled before they run here, so that their state after the run is not sent.

@@ -1,0 +1,240 @@
+"""A table as people save it gives the result of the clean one, or an error that says why not."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import random
+
+import pytest
+from reader_helpers import records, shrink
+
+from map_reduce import Csv, JsonLines, Options, Parquet, ServerInterface, maps, reducers
+from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError
+from map_reduce.testing import sequential
+from map_reduce.util.written_numbers import EITHER, UNKNOWN, DecimalMarkError, parse_number
+
+TABLE = "city,amount\nRome,10\nOslo,20\nRome,5\n"
+AMOUNTS = maps.fields("city", number="amount")
+
+
+@pytest.fixture
+def save(tmp_path):
+    def save(text, name="sales.csv", encoding="utf-8"):
+        path = tmp_path / name
+        path.write_bytes(text.encode(encoding) if isinstance(text, str) else text)
+        return path
+
+    return save
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface("embedded", slots=1, progress=False) as server:
+        yield server
+
+
+def sums(data, function=AMOUNTS):
+    return sequential(data, function, reducers.sum)
+
+
+@pytest.mark.parametrize(
+    "title",
+    [
+        "Sales report\n",
+        "Sales, March 2024\n\n",
+        "Sales, March 2024\n",
+        "Sales,\n,\n",
+        "\n# made by a program, version 2, today\n# second remark\n",
+        "sep=,\nSales\n",
+        '"Sales\nof March"\nExported:,2024-03-01\n\n',
+        "Sales; all cities\n\n",
+    ],
+)
+def test_lines_above_the_names_are_left_out_but_counted(save, tmp_path, title):
+    found = records(Csv(save(title + TABLE)), tmp_path)
+    assert found[0] == (title.count("\n") + 1, {"city": "Rome", "amount": "10"})
+    assert len(found) == 3
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "#city,amount\nRome,n/a\nOslo,2\n",
+        "city,amount\n\nRome,none\nOslo,2\n",
+        "a, b\nx, y\n1, 2\n",
+    ],
+)
+def test_names_are_not_taken_for_a_title(save, tmp_path, text):
+    assert len(records(Csv(save(text)), tmp_path)) == 2
+
+
+def test_arguments_override_the_guesses(save):
+    with pytest.raises(InputUnreadableError, match="skip_lines=1"):
+        sums(Csv(save("Sales\n" + TABLE), skip_lines=0))
+    with pytest.raises(InputEncodingError):
+        sums(Csv(save(TABLE + "Köln,1\n", encoding="cp1252"), encoding="utf-8"))
+    path = save("city;amount\nRome;1.200\n")
+    assert sums(Csv(path, decimal=",")) == {"Rome": 1200}
+    assert sums(Csv(path), maps.fields("city", number="amount", decimal=".")) == {"Rome": 1.2}
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_random_tables_have_the_rows_of_the_csv_module(save, tmp_path, monkeypatch, seed):
+    draw = random.Random(seed)
+    shrink(monkeypatch, draw.choice([40, 1000]), draw.choice([16, 1000]))
+    words = ["Köln", "a b", 'say "x"', "x,y", "x;y", "two\nlines", "", "# x", "7", " Málaga"]
+    names = ["id", *draw.sample(["city", "Größe", "unit price", "b"], draw.randint(1, 4))]
+    out, separator = io.StringIO(), draw.choice(",;\t|")
+    writer = csv.writer(out, delimiter=separator, lineterminator=draw.choice(["\n", "\r\n"]))
+    rows = ([number, *draw.choices(words, k=len(names) - 1)] for number in range(20))
+    writer.writerows([names, *rows])
+    titles = draw.choices(["Report\n", "# a, b\n", "\n", "Sales, May\n\n"], k=draw.randint(0, 3))
+    path = save("".join(titles) + out.getvalue(), encoding=draw.choice(["utf-8", "cp1252"]))
+    expected = list(csv.DictReader(io.StringIO(out.getvalue()), delimiter=separator))
+    assert [row for _, row in records(Csv(path), tmp_path)] == expected
+
+
+def test_cp1252_is_found_at_the_end_of_a_long_file_and_in_a_packed_one(save):
+    text = TABLE + ("x" * 99 + ",0\n") * 4000 + "Köln,1\n"
+    assert sums(Csv(save(text, encoding="cp1252")))["Köln"] == 1
+    assert sums(Csv(save(gzip.compress((TABLE + "Köln,1\n").encode("cp1252")))))["Köln"] == 1
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "Köln,1\n".encode() + b"M\xe1laga,2\n",
+        b"K\xc3,1\n",
+        "Москва,1\n".encode("cp1251"),
+        "Wrocław,1\n".encode("cp1250"),
+        "Köln,1\n".encode("cp850"),
+    ],
+)
+def test_damaged_utf_8_and_other_code_pages_are_errors(save, rows):
+    with pytest.raises(InputEncodingError):
+        sums(Csv(save(TABLE.encode() + rows)))
+
+
+def test_utf_8_outside_the_sample_of_cp1252_is_an_error(save):
+    data = (TABLE + "Köln,1\n" + ("x" * 99 + ",0\n") * 4000).encode("cp1252") + "Köln,1\n".encode()
+    with pytest.raises(InputEncodingError, match="mixes two encodings"):
+        sums(Csv(save(gzip.compress(data))))
+
+
+@pytest.mark.parametrize(
+    ("text", "mark", "number"),
+    [
+        ("7,50", ",", 7.5),
+        ("1.200", ",", 1200),
+        ("1.200", UNKNOWN, 1.2),
+        ("-1.234.567,5 €", ",", -1234567.5),
+        ("1\xa0200,5", EITHER, 1200.5),
+        ("($1,200.50)", UNKNOWN, -1200.5),
+        ("CHF 1'200", UNKNOWN, 1200),
+        ("₹12,34,567", ".", 1234567),
+        ("\N{MINUS SIGN}5", UNKNOWN, -5),
+        ("0.125", EITHER, 0.125),
+    ],
+)
+def test_written_numbers(text, mark, number):
+    assert repr(parse_number(text, mark)) == repr(number)
+
+
+@pytest.mark.parametrize("text", ["1,2,3", "12%", "1.2.2024", "5 kg", "--5", "$", "12 34", "<5"])
+def test_other_texts_are_no_numbers(text):
+    for mark in (UNKNOWN, ".", ",", EITHER):
+        with pytest.raises(ValueError, match="not a number"):
+            parse_number(text, mark)
+
+
+@pytest.mark.parametrize(
+    ("text", "mark"), [("7,5", UNKNOWN), ("1,200", UNKNOWN), ("7.5", ","), ("1.200", EITHER)]
+)
+def test_a_mark_in_doubt_names_the_argument(text, mark):
+    with pytest.raises(DecimalMarkError, match="decimal="):
+        parse_number(text, mark)
+
+
+def test_the_mark_is_looked_for_in_all_of_a_file_and_in_other_columns(save):
+    text = "city;amount\nRome;1.200\n" + "Oslo;1\n" * 9000 + "Rome;0,5\n"
+    assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
+    assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\n"))) == {"Rome": 1200}
+    assert sums(Csv(save("city,amount\nRome,1.200\n"))) == {"Rome": 1.2}
+
+
+def test_the_mark_of_one_file_is_not_forced_on_another(save):
+    commas = save("city;amount\nRome;7,5\n", "a.csv")
+    assert sums(Csv(commas, save("city,amount\nRome,0.5\n"))) == {"Rome": 8}
+    with pytest.raises(ValueError, match=r"can be 1\.2 or 1200"):
+        sums(Csv(commas, save("city,amount\nRome,1.200\n")))
+
+
+def test_an_empty_cell_in_quotes_is_a_row_of_a_single_column(save, tmp_path):
+    found = records(Csv(save('city\nRome\n""\n\nOslo\n')), tmp_path)
+    assert [row["city"] for _, row in found] == ["Rome", "", "Oslo"]
+
+
+def test_advice_for_too_few_given_names(save):
+    with pytest.raises(InputUnreadableError, match="leave that out if the file has a row of names"):
+        sums(Csv(save("id,city,amount\n1,Rome,2\n"), header=["city", "orders"]))
+
+
+def test_a_job_says_once_what_it_has_recognised_and_counts_empty_cells(server, save, capsys):
+    text = "Umsatz\n\nCity;Amount\nKöln;1.200\nKöln;\nOslo;7,50 €\n"
+    files = Csv(save(text, encoding="cp1252"))
+    job = server.startup(files, AMOUNTS, reducers.sum)
+    assert job.result() == {"Köln": 1200, "Oslo": 7.5}
+    assert job.counters == {"rows without a value in 'amount'": 1}
+    pairs = server.read(files).filter(bool).map(AMOUNTS)
+    assert pairs.collect() == pairs.take(5) == [("Köln", 1200), ("Oslo", 7.5)]
+    [line] = [line for line in capsys.readouterr().err.splitlines() if "recognised in" in line]
+    assert all(word in line for word in ("skip_lines=", "cp1252", "'City'", "decimal commas"))
+
+
+def test_scanned_rows_follow_the_mark(server, save):
+    rows = "city;amount\n" + "Rome;0,5\nRome;1.200\nOslo;1,250\n" * 300
+    job = server.startup(Csv(save(rows)), AMOUNTS, reducers.sum)
+    assert job.result() == {"Rome": 1200.5 * 300, "Oslo": 1.25 * 300}
+    with pytest.raises(MapError, match=r"can be 1\.2 or 1200"):
+        server.startup(Csv(save("city;amount\nRome;1.200\n")), AMOUNTS, reducers.sum).result()
+    late = gzip.compress(("city;amount\n" + "Rome;0,5\n" * 3000 + "Rome;7.5\n").encode())
+    with pytest.raises(MapError, match="is read with decimal commas"):
+        server.startup(Csv(save(late)), AMOUNTS, reducers.sum).result()
+
+
+def test_the_cache_does_not_reuse_results_for_another_mark(server, save, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    path = save("city;amount\nRome;1.200\nRome;7\n")
+    for mark, total in ((",", 1207), (".", 8.2)):
+        options = Options(cache=True)
+        job = server.startup(Csv(path, decimal=mark), AMOUNTS, reducers.sum, options=options)
+        assert job.result() == {"Rome": total}
+
+
+def test_files_can_spell_names_differently(server, save):
+    files = Csv(save(TABLE, "a.csv"), save("CITY, Amount\nRome,1\n", "b.csv"))
+
+    def amount(number, row):
+        return [((row["city"], *row), int(row["amount"]))]
+
+    assert server.startup(files, amount, reducers.sum).result() == {
+        ("Rome", "city", "amount"): 15,
+        ("Oslo", "city", "amount"): 20,
+        ("Rome", "CITY", "Amount"): 1,
+    }
+    assert dict(server.read(files).count_by("City").collect()) == {"Rome": 3, "Oslo": 1}
+    assert {"CITY": "Rome", "Amount": "1"} in server.read(files).sort("city").collect()
+
+
+def test_nulls_and_spellings_in_json_and_parquet(server, save, tmp_path):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    table = tmp_path / "sales.parquet"
+    parquet.write_table(pa.table({"City": ["Rome"] * 2, "AMOUNT": [2, None], "x": [0, 0]}), table)
+    lines = save('{"City": "Rome", "amount": 2}\n{"city": "Rome", "amount": null}\n')
+    chosen = Parquet(table, columns=["city", "amount"])
+    for files in (JsonLines(lines), Parquet(table), chosen):
+        job = server.startup(files, AMOUNTS, reducers.sum)
+        assert (job.result(), [*job.counters.values()]) == ({"Rome": 2}, [1])
+    assert server.read(chosen).take(1) == [{"city": "Rome", "amount": 2}]
