@@ -297,9 +297,9 @@ def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> Tab
     available = {*table.names, *parse_partition_columns(path, columns, table.names)}
     spelled = tuple(find_name(name, available) or name for name in columns)
     if spelled != columns and len({*spelled}) == len({*columns}):
-        table = open_table(file, split, spelled)
-        table.wanted_names = dict(zip(spelled, columns, strict=True))
-        return table
+        respelled = open_table(file, split, spelled)
+        respelled.wanted_names = dict(zip(spelled, columns, strict=True))
+        return respelled
     if missing := [name for name in columns if name not in available]:
         raise InputUnreadableError(
             f"{path!r} has no column {missing[0]!r}; it has {', '.join(map(repr, table.names))}"

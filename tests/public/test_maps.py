@@ -73,7 +73,7 @@ def test_direct_calls(function, record, pairs):
         (maps.fields(-3), "a b", "the line ends after field 2"),
         (maps.fields(3), ["a"], "the row ends after field 1"),
         (maps.fields(1, number=2), "a -", "field 2 is not a number, but '-'"),
-        (maps.fields("n", number="n"), {"n": None}, "field 'n' is not a number, but None"),
+        (maps.fields("n", number="n"), {"n": []}, r"field 'n' is not a number, but \[\]"),
         (maps.fields("ctiy"), ROW, r"no field 'ctiy' \(did you mean 'city'\?\)"),
         (maps.fields("x"), ROW, "no field 'x'; it has 'city', 'amount'"),
         (maps.fields(1), ROW, "no field 1; it has 'city', 'amount'"),

@@ -191,7 +191,7 @@ def test_an_ambiguous_csv_file_is_refused_with_the_reason(
     path = tmp_path / "a.csv"
     path.write_text(text)
     with pytest.raises(InputUnreadableError, match=says):
-        records(Csv(path), tmp_path)
+        records(Csv(path, skip_lines=0), tmp_path)
 
 
 VALUES = st.recursive(
@@ -238,7 +238,7 @@ def test_rows_with_other_columns_get_advice(tmp_path: Path, text: str, advice: s
     path = tmp_path / "a"
     path.write_text(text)
     with pytest.raises(InputUnreadableError, match=advice):
-        records(Csv(path), tmp_path)
+        records(Csv(path, skip_lines=0), tmp_path)
 
 
 def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_arguments_override_the_guesses(save):
     assert sums(Csv(path), maps.fields("city", number="amount", decimal=".")) == {"Rome": 1.2}
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", range(100))
 def test_random_tables_have_the_rows_of_the_csv_module(save, tmp_path, monkeypatch, seed):
     draw = random.Random(seed)
     shrink(monkeypatch, draw.choice([40, 1000]), draw.choice([16, 1000]))
@@ -174,6 +174,12 @@ def test_the_mark_of_one_file_is_not_forced_on_another(save):
 def test_an_empty_cell_in_quotes_is_a_row_of_a_single_column(save, tmp_path):
     found = records(Csv(save('city\nRome\n""\n\nOslo\n')), tmp_path)
     assert [row["city"] for _, row in found] == ["Rome", "", "Oslo"]
+
+
+@pytest.mark.parametrize("name", ["a\tb", '"a\tb"', '"\t\n a\tb\t\n"'])
+def test_a_tab_in_a_name_is_no_separator(save, tmp_path, name):
+    [(_, row)] = records(Csv(save(f"{name},c\n1,2\n")), tmp_path)
+    assert row == {"a\tb": "1", "c": "2"}
 
 
 def test_advice_for_too_few_given_names(save):

@@ -42,8 +42,11 @@ def test_encodings(tmp_path: Path, kind: Any) -> None:
         ("cp850", 'encoding="cp850"'),
     ):
         data = text.encode(encoding)
-        with pytest.raises(InputError, match=advice):
-            values(kind, path, data)
+        if kind is Csv and encoding == "cp1252":
+            assert values(kind, path, data) == expected
+        else:
+            with pytest.raises(InputError, match=advice):
+                values(kind, path, data)
         assert values(kind, path, data, encoding=encoding) == expected, encoding
 
 
@@ -87,11 +90,12 @@ def test_tables(tmp_path: Path, start: str, separator: str, end: str, below: str
     "above", ["Sales 2024\n\n", "# Exported: 2024-07-08\n# by Ann\n", "```csv\n"]
 )
 def test_titles(tmp_path: Path, above: str) -> None:
-    """The advice is right."""
+    """They are recognised; and if that is turned off, the advice is right."""
     text = CLEAN[Csv]
     with pytest.raises(InputError, match="title") as caught:
-        values(Csv, tmp_path / "a", f"{above}{text}".encode())
+        values(Csv, tmp_path / "a", f"{above}{text}".encode(), skip_lines=0)
     advice = re.search(r"skip_lines=(\d+)", str(caught.value))
     assert advice
     found = values(Csv, tmp_path / "a", f"{above}{text}".encode(), skip_lines=int(advice[1]))
+    assert found == values(Csv, tmp_path / "a", f"{above}{text}".encode())
     assert found == values(Csv, tmp_path / "a", text.encode())

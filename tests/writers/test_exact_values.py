@@ -518,7 +518,7 @@ def test_results_as_text(value: Any, as_json: Any, as_csv: Any) -> None:
         (str(BIG), BIG),
         (b"2.5", 2.5),
         ("-inf", float("-inf")),
-        *[(value, BAD) for value in ("1e999", None, pd.NA, [1], DAY, 1j, np.complex64(1 + 1j))],
+        *[(value, BAD) for value in ("1e999", pd.NA, [1], DAY, 1j, np.complex64(1 + 1j))],
         *[(value, BAD) for value in (np.timedelta64(1, "ns"), np.datetime64(1, "ns"))],
     ],
 )
