@@ -33,8 +33,9 @@ TEXTS = sorted(
 LAYERS = [
     {"_version", "errors"},
     {"util"},
-    {"calls", "messages", "writers", "files", "maps", "reducers"},
-    {"job", "counters", "pickling"},
+    {"calls", "messages", "writers", "files", "reducers"},
+    {"counters"},
+    {"job", "maps", "pickling"},
     {"readers", "transport"},
     {"ring", "shipping"},
     {"fingerprints"},
