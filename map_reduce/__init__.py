@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from map_reduce.counters import counter, origin
     from map_reduce.files import (
         Csv,
+        Excel,
         Files,
         JsonArray,
         JsonLines,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Cache",
     "Csv",
+    "Excel",
     "Files",
     "Job",
     "JobHandle",

@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.util.redaction import redact_argument
 
-__all__ = ["Csv", "Files", "JsonArray", "JsonLines", "Parquet", "TextRecords", "WholeFiles"]
+__all__ = [
+    "Csv",
+    "Excel",
+    "Files",
+    "JsonArray",
+    "JsonLines",
+    "Parquet",
+    "TextRecords",
+    "WholeFiles",
+]
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -27,6 +36,7 @@ if TYPE_CHECKING:
     class _FileKeywords(TypedDict, total=False):
         encoding: str
         errors: str
+        members: str | None
         storage_options: Mapping[str, Any] | None
 
     class _CsvKeywords(_FileKeywords, total=False):
@@ -57,6 +67,8 @@ class Files(Generic[_Key, _Record]):
             tar archives, are uncompressed, whatever their names are.
         encoding: encoding of the text. If a file begins with a byte-order mark, that one wins.
         errors: what to do with bytes that are not valid in it, as for :func:`open`.
+        members: a pattern for the files to read in archives, such as ``"*.csv"``; by default all
+            that are not hidden.
         storage_options: options of fsspec for the addresses, such as credentials. They go to the
             nodes with the job.
 
@@ -67,12 +79,14 @@ class Files(Generic[_Key, _Record]):
     encoding: str = "utf-8"
     errors: str = "strict"
     storage_options: Mapping[str, Any] | None = field(default=None, repr=False, hash=False)
+    members: str | None = field(default=None, repr=False)
 
     def __init__(
         self: Files[int, str],
         *paths: str | os.PathLike[str],
         encoding: str = "utf-8",
         errors: str = "strict",
+        members: str | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
         for path in paths:
@@ -87,6 +101,9 @@ class Files(Generic[_Key, _Record]):
         if storage_options is not None and not isinstance(storage_options, Mapping):
             raise ConfigError("storage_options is a dict, such as {'anon': True}")
         object.__setattr__(self, "storage_options", storage_options)
+        if members is not None and not (isinstance(members, str) and members):
+            raise ConfigError(f"members is {members!r}; it is a pattern, such as '*.csv'")
+        object.__setattr__(self, "members", members)
 
     def _rows(self) -> dict[str, Any]:
         """What the records are: fields of ``Rows``, in ``messages/splits.py``."""
@@ -98,7 +115,7 @@ class Csv(Files[int, _Record]):
     """CSV and TSV files as input: ``map(line_number, row)``.
 
     Args:
-        paths, encoding, errors, storage_options: as for :class:`Files`.
+        paths, encoding, errors, members, storage_options: as for :class:`Files`.
         header: True, the default: the first row names the columns, and ``row`` is a dict of texts.
             A list of names, for files without such a row: the same. False: ``row`` is a list.
         separator: text between columns; by default the one that fits the first rows: a comma,
@@ -153,9 +170,16 @@ class Csv(Files[int, _Record]):
         quotes: bool = True,
         encoding: str = "utf-8",
         errors: str = "strict",
+        members: str | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)  # type: ignore[misc]
+        super().__init__(
+            *paths,
+            encoding=encoding,
+            errors=errors,
+            members=members,
+            storage_options=storage_options,
+        )  # type: ignore[misc]
         names = () if isinstance(header, bool | str) else tuple(header)
         if not isinstance(header, bool) and not (
             names and all(type(name) is str for name in names)
@@ -192,7 +216,8 @@ class Csv(Files[int, _Record]):
 class JsonLines(Files[int, Any]):
     """Files with a JSON value in each line as input: ``map(line_number, value)``.
 
-    Arguments are as for :class:`Files`. Empty lines are left out.
+    Arguments are as for :class:`Files`. Empty lines are left out. Values that are written over
+    several lines, or without line ends between them, are numbered as items.
     """
 
     def _rows(self) -> dict[str, Any]:
@@ -203,11 +228,97 @@ class JsonLines(Files[int, Any]):
 class JsonArray(Files[int, Any]):
     """Files with one JSON array each as input: ``map(index, item)``.
 
-    Arguments are as for :class:`Files`. An array need not fit in memory.
+    Args:
+        paths, encoding, errors, members, storage_options: as for :class:`Files`.
+        array: the key of the array, if it is inside an object: ``"results"``, or ``"data.items"``
+            for an object in an object. It is needed only if there are several arrays.
+
+    An array need not fit in memory. Objects that follow each other without an array are items too.
     """
 
+    array: str | None = field(default=None, repr=False)
+
+    def __init__(
+        self,
+        *paths: str | os.PathLike[str],
+        array: str | None = None,
+        encoding: str = "utf-8",
+        errors: str = "strict",
+        members: str | None = None,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(
+            *paths,
+            encoding=encoding,
+            errors=errors,
+            members=members,
+            storage_options=storage_options,
+        )
+        if array is not None and not (isinstance(array, str) and array):
+            raise ConfigError(f"array is {array!r}; it is a key, such as 'results' or 'data.items'")
+        object.__setattr__(self, "array", array)
+
     def _rows(self) -> dict[str, Any]:
-        return {"kind": "array"}
+        return {"kind": "array", "part": self.array or ""}
+
+
+@dataclass(frozen=True, init=False)
+class Excel(Files[int, dict[str, Any]]):
+    """A sheet of Excel workbooks (``.xlsx``) as input: ``map(row_number, row)``. A row is a dict.
+
+    Args:
+        paths, storage_options: as for :class:`Files`.
+        sheet: its name, or its position from 0; by default the first visible sheet with cells.
+        header: names for the columns, if the sheet has no row of names.
+        skip_lines: number of rows above the names; by default titles are recognised.
+
+    It needs ``pip install 'map-reduce[excel]'``. Cells keep their types, empty ones are ``None``,
+    and formulas give their saved values.
+    """
+
+    sheet: str | int | None = None
+    header: tuple[str, ...] = ()
+    skip_lines: int | None = None
+
+    def __init__(
+        self,
+        *paths: str | os.PathLike[str],
+        sheet: str | int | None = None,
+        header: Sequence[str] | None = None,
+        skip_lines: int | None = None,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(*paths, storage_options=storage_options)
+        if not (
+            sheet is None or (type(sheet) is int and sheet >= 0) or (type(sheet) is str and sheet)
+        ):
+            raise ConfigError(f"sheet is {sheet!r}; it is a name, or a position from 0")
+        names = () if header is None or isinstance(header, bool | str) else tuple(header)
+        if header is not None and not (
+            names and all(type(name) is str for name in names) and len({*names}) == len(names)
+        ):
+            raise ConfigError(
+                f"header is {header!r}; it has different names, such as ['city', 'amount']"
+            )
+        if skip_lines is not None and (type(skip_lines) is not int or skip_lines < 0):
+            raise ConfigError(f"skip_lines is {skip_lines!r}; it is a number of rows")
+        object.__setattr__(self, "sheet", sheet)
+        object.__setattr__(self, "header", names)
+        object.__setattr__(self, "skip_lines", skip_lines)
+
+    def _rows(self) -> dict[str, Any]:
+        # No name of a sheet contains a slash.
+        part = f"/{self.sheet}" if isinstance(self.sheet, int) else self.sheet or ""
+        skip = -1 if self.skip_lines is None else self.skip_lines
+        return {"kind": "workbook", "part": part, "columns": self.header, "skip": skip}
+
+
+@dataclass(frozen=True, init=False)
+class TableOfAnyKind(Files[int, Any]):
+    """CSV or JSON in a pipe, whose kind is recognised while it is read."""
+
+    def _rows(self) -> dict[str, Any]:
+        return {"kind": "detected"}
 
 
 @dataclass(frozen=True, init=False)
@@ -215,7 +326,7 @@ class TextRecords(Files[int, str]):
     """Text with records of several lines as input: ``map(line_number, record)``.
 
     Args:
-        paths, encoding, errors, storage_options: as for :class:`Files`.
+        paths, encoding, errors, members, storage_options: as for :class:`Files`.
         begin: a pattern of :mod:`re` for the first line of a record, such as ``">"`` for FASTA,
             ``"From "`` for mail boxes, or ``r"\\d{4}-\\d\\d-\\d\\d "`` for logs. Lines before the
             first match are a record, too.
@@ -236,9 +347,16 @@ class TextRecords(Files[int, str]):
         separator: str | None = None,
         encoding: str = "utf-8",
         errors: str = "strict",
+        members: str | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)
+        super().__init__(
+            *paths,
+            encoding=encoding,
+            errors=errors,
+            members=members,
+            storage_options=storage_options,
+        )
         if (begin is None) == (separator is None):
             raise ConfigError(
                 "TextRecords(…) needs either the text that records begin with, as in begin='>', or "
@@ -289,7 +407,7 @@ class WholeFiles(Files[str, _Record]):
     """Files as records: ``map(path, text)``, or ``map(path, data)`` with ``binary=True``.
 
     Args:
-        paths, encoding, errors, storage_options: as for :class:`Files`.
+        paths, encoding, errors, members, storage_options: as for :class:`Files`.
         binary: give bytes, as they are in the file. Text is uncompressed and decoded; its line ends
             are ``\\n``.
 
@@ -328,9 +446,16 @@ class WholeFiles(Files[str, _Record]):
         binary: bool = False,
         encoding: str = "utf-8",
         errors: str = "strict",
+        members: str | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)  # type: ignore[misc]
+        super().__init__(
+            *paths,
+            encoding=encoding,
+            errors=errors,
+            members=members,
+            storage_options=storage_options,
+        )  # type: ignore[misc]
         object.__setattr__(self, "binary", bool(binary))
 
     def _rows(self) -> dict[str, Any]:
@@ -378,6 +503,7 @@ INPUT_FORMATS: dict[str, Callable[..., Files]] = {
     "csv": Csv,
     "jsonl": JsonLines,
     "json": JsonArray,
+    "excel": Excel,
     "parquet": Parquet,
     "records": TextRecords,
     "text": WholeFiles,

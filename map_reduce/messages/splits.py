@@ -84,6 +84,8 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     quoted: bool = True  # whether quotes of CSV enclose fields
     texts: tuple[str, ...] = ()  # of tables: columns in names of folders that are not all numbers
     header: tuple[str, ...] = ()  # of CSV: the names as they are written, if ``columns`` differ
+    part: str = ""  # the key of a JSON array; the name of a sheet, or "/" and its position
+    members: str = ""  # a pattern for the files to read in archives
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):

@@ -106,6 +106,24 @@ def _table_batches(rows: Rows) -> RecordKind:
     return TableBatches(rows)
 
 
+def _workbook(rows: Rows) -> RecordKind:
+    from map_reduce.readers.sheet_rows import Workbook
+
+    return Workbook(rows)
+
+
+def _sheet(rows: Rows) -> RecordKind:
+    from map_reduce.readers.sheet_rows import SheetRows
+
+    return SheetRows(rows)
+
+
+def _detected(rows: Rows) -> RecordKind:
+    from map_reduce.readers.table_kinds import DetectedRows
+
+    return DetectedRows(rows)
+
+
 _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
     "": RecordKind,
     "csv": _csv,
@@ -118,6 +136,9 @@ _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
     "bytes": WholeBytes,
     "table": _table,
     "batches": _table_batches,
+    "workbook": _workbook,
+    "sheet": _sheet,
+    "detected": _detected,
 }
 
 

@@ -8,7 +8,7 @@ has grown, it must be the same file, with the same bytes at its former end.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from functools import lru_cache
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
@@ -62,7 +62,7 @@ class Text(NamedTuple):
 
 def read_text_streams(
     split: FileText, piece_bytes: int = 0, needed: tuple[str, ...] = ()
-) -> Iterator[Text]:
+) -> Generator[Text, None, None]:
     """Yield the texts of a split in order. Read each text before the next one.
 
     ``piece_bytes``: how much to read at a time. ``needed``: the columns that a table must keep; ()

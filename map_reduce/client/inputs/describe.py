@@ -7,6 +7,7 @@ a list or tuple of Paths               these files
 :class:`map_reduce.Csv`                tables: ``map(line_number, row)``
 :class:`map_reduce.JsonLines`          JSON: ``map(line_number, value)``
 :class:`map_reduce.JsonArray`          JSON: ``map(index, item)``
+:class:`map_reduce.Excel`              a sheet of a workbook: ``map(row_number, row)``
 :class:`map_reduce.Parquet`            Parquet and Arrow files: ``map(row_number, row)``
 :class:`map_reduce.TextRecords`        longer records: ``map(line_number, record)``
 :class:`map_reduce.WholeFiles`         files as records: ``map(path, text)``
@@ -94,7 +95,8 @@ def describe_input(
         if not data.paths:
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
         _check_encoding(data.encoding, data.errors)
-        text_format = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
+        rows = Rows(**data._rows(), members=data.members or "")
+        text_format = TextFormat(data.encoding, data.errors, rows=rows)
         return list_files(
             data.paths,
             text_format,
@@ -120,8 +122,8 @@ def describe_input(
             "as a str"
         )
     if is_frame(data):
-        rows = DataFrameRows.of(data)
-        return ItemInput(rows, keyed=False, length=len(rows))
+        frame = DataFrameRows.of(data)
+        return ItemInput(frame, keyed=False, length=len(frame))
     if method := lazy_frame_method(data):
         raise InputTypeError(
             f"the input is a {type(data).__name__}, whose rows are not calculated yet; pass the "

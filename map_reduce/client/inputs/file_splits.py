@@ -154,7 +154,7 @@ def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> 
     total_bytes = 0
     for number, path in enumerate(files.paths, 1):
         try:
-            with _open_input(path, files) as (file, whole, stamp):
+            with open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
                     stamps[path] = stamp
                 pieces = max(
@@ -182,7 +182,7 @@ def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> 
 
 
 @contextlib.contextmanager
-def _open_input(
+def open_input(
     path: str, files: FileInput
 ) -> Iterator[tuple[OpenFile | RemoteFile, FileText, FileStamp | None]]:
     """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
@@ -338,7 +338,7 @@ def read_file_blocks(
                     else read_downloaded_texts(stored, block_bytes)
                 )
             else:
-                with _open_input(path, files) as (_, whole, _):
+                with open_input(path, files) as (_, whole, _):
                     pass
                 texts = read_text_streams(whole, block_bytes)
             for text in texts:
@@ -386,7 +386,7 @@ def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[Tex
     total = files.size_bytes
     is_line = get_record_kind(files.format).unit
     for path in files.paths[:: -(-len(files.paths) // places) or 1]:
-        with _open_input(path, files) as (file, whole, _):
+        with open_input(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
             if is_line:
                 parts = split_file(whole, file, [1] * share, numbered=False) if whole.end else []

@@ -41,6 +41,6 @@ def files_from_flags(
         raise ConfigError(f"--{flag} is not for --input-format {format}")
     if format == "bytes":
         arguments["binary"] = True
-    if format != "parquet":
+    if format not in ("parquet", "excel"):
         arguments["encoding"] = encoding
     return INPUT_FORMATS[format](*paths, **arguments)

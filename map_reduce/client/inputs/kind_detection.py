@@ -1,0 +1,93 @@
+"""Finds out what kind of table is in files that were given only by their paths.
+
+It is used where columns are asked for by name, which plain lines do not have. The name of the
+first file decides, or else its first bytes.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from contextlib import closing
+from typing import Any
+
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import open_input
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.client.user_warnings import no_warnings
+from map_reduce.errors import InputError, InputUnreadableError
+from map_reduce.files import INPUT_FORMATS, Files, Parquet, TableOfAnyKind
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
+from map_reduce.readers.split_reader import read_text_streams
+from map_reduce.readers.table_kinds import format_of_binary, format_of_name, format_of_text
+
+
+def as_table(data: Any, columns: Collection[str] = ()) -> Any:
+    """Return paths or plain ``Files`` as ``Csv``, ``JsonLines``, ``JsonArray``, ``Excel`` or
+    ``Parquet``; any other input unchanged. Takes nothing from a pipe.
+
+    Args:
+        columns: the names that are asked for. A JSON object that has them is itself a row.
+
+    Files that cannot be read are returned unchanged, so that the job reports them.
+    """
+    if isinstance(data, list | tuple) and any(isinstance(part, Files) for part in data):
+        return [as_table(part, columns) for part in data]
+    files = _as_files(data)
+    if files is None:
+        return data
+    try:
+        with no_warnings():  # the job lists the files again
+            format = _detect(files, columns)
+    except (InputError, OSError):
+        return data
+    if format == "lines":
+        return data
+    arguments: dict[str, Any] = {"storage_options": files.storage_options}
+    if format not in ("parquet", "excel"):
+        arguments |= {"encoding": files.encoding, "errors": files.errors, "members": files.members}
+    return INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
+
+
+def _as_files(data: Any) -> Files | None:
+    if type(data) is Files:
+        return data
+    if isinstance(data, str | os.PathLike):
+        return Files(data)
+    is_list = isinstance(data, list | tuple) and data
+    return Files(*data) if is_list and all(isinstance(item, os.PathLike) for item in data) else None
+
+
+def _detect(files: Files, columns: Collection[str]) -> str:
+    """Return a name in ``INPUT_FORMATS``, or "" if the files can be read only once."""
+    named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0])) if files.paths else ""
+    if named not in ("", "json"):
+        return named
+    try:
+        listed = describe_input(files, skip_unreadable=True)
+    except InputUnreadableError:  # perhaps the folder of a table
+        describe_input(Parquet(*files.paths, storage_options=files.storage_options))
+        return "parquet"
+    assert isinstance(listed, FileInput)
+    for path in listed.paths:
+        if path in listed.pipes:
+            return ""
+        if format := _detect_in_file(path, listed, columns):
+            return format
+    return "lines"
+
+
+def _detect_in_file(path: str, listed: FileInput, columns: Collection[str]) -> str:
+    """Return the format of a file, or "" if it is empty."""
+    with open_input(path, listed) as (file, whole, _):
+        if not whole.end:
+            return ""
+        if format := format_of_binary(file.read_at(0, DETECTION_BYTES)):
+            return format
+    with closing(read_text_streams(whole, DETECTION_BYTES)) as texts:
+        for text in texts:
+            data = b"".join(piece for _, (piece, _) in zip(range(2), text.pieces, strict=False))
+            if beginning := data.decode(text.format.encoding, "replace").strip():
+                return format_of_text(beginning, text.path, columns)
+    return ""

@@ -1,0 +1,81 @@
+"""Recognises the format of a table by its name or its beginning.
+
+The formats have the names of ``map_reduce.files.INPUT_FORMATS``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from map_reduce.messages.splits import TextFormat
+from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.record_kind import RecordKind
+
+_FORMATS = {
+    **dict.fromkeys(("csv", "tsv", "tab", "psv"), "csv"),
+    **dict.fromkeys(("jsonl", "ndjson"), "jsonl"),
+    **dict.fromkeys(("json", "geojson"), "json"),
+    **dict.fromkeys(("xlsx", "xlsm", "xls"), "excel"),
+    **dict.fromkeys(("parquet", "pq", "arrow", "feather"), "parquet"),
+}
+
+_ENDING = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
+
+
+def format_of_name(path: str) -> str:
+    """Return the format that a name such as ``a.csv.gz`` stands for, or ""."""
+    ending = _ENDING.search(path.lower())
+    return _FORMATS.get(ending[1], "") if ending else ""
+
+
+def format_of_binary(first: bytes) -> str:
+    """Return the format of a file that begins with these bytes, or "" if it may contain text."""
+    if first.startswith((b"PAR1", b"ARROW1")):
+        return "parquet"
+    is_workbook = first.startswith(b"PK\3\4") and re.search(rb"xl/(workbook|worksheets/)", first)
+    return "excel" if is_workbook else ""
+
+
+def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> str:
+    """Return the format of a text; "lines" if it seems to be no table.
+
+    Args:
+        columns: the names that are asked for.
+    """
+    beginning = beginning.lstrip("\ufeff\x1e \t\r\n")
+    if (named := format_of_name(path)) in ("csv", "jsonl"):
+        return named
+    if re.match(r'\[\s*([\[\]{]|$)|\[\s*"', beginning):
+        return "json"
+    if re.match(r'\{\s*["}]', beginning):
+        return "jsonl" if _begins_with_row(beginning, columns) else "json"
+    if named == "json":
+        return "jsonl"  # whose first line is damaged
+    has_names = not columns or any(name.casefold() in beginning.casefold() for name in columns)
+    return "csv" if has_names else "lines"
+
+
+def _begins_with_row(text: str, columns: Collection[str]) -> bool:
+    """Whether the object at the beginning is a row, and not a wrapper around an array of rows."""
+    try:
+        first, end = json.JSONDecoder().raw_decode(text)
+    except (ValueError, RecursionError):
+        return re.match(r".*\S.*\n\{", text) is not None  # a damaged line, or a long object
+    has_columns = any(name in first or name.partition(".")[0] in first for name in columns)
+    return has_columns or bool(text[end:].strip())
+
+
+class DetectedRows(RecordKind):
+    """The rows of a pipe, whose format is not known until it is read."""
+
+    def begin(
+        self, first: bytes, format: TextFormat, start: int, path: str
+    ) -> tuple[TextFormat, int, int]:
+        detected = format_of_text(first[start:].decode(format.encoding, "replace"), path)
+        kind = {"jsonl": "json", "json": "array"}.get(detected, "csv")
+        format = replace(format, rows=replace(format.rows, kind=kind))
+        return get_record_kind(format).begin(first, format, start, path)
