@@ -27,6 +27,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from map_reduce.errors import FunctionError, did_you_mean, shown
+from map_reduce.util.nested import MISSING, find_nested
 
 __all__ = ["fields", "lines", "lower_words", "matches", "words"]
 
@@ -88,7 +89,7 @@ def fields(
 
     Args:
         field: its number or name; or a list of several, which makes the key a tuple of these
-            fields.
+            fields. A name such as ``"user.id"`` reaches into nested objects.
         separator: text between the fields of a line; by default any white space, as for
             :meth:`str.split`.
         value: the field to return unchanged instead of 1: for ``distinct``, ``last``, ``collect``.
@@ -242,8 +243,8 @@ class Fields(_ConfiguredMap):
         """Return a field of a record. Raises ValueError if there is no field of this number or
         name."""
         named = isinstance(parts, Mapping)
-        if named and field in parts:
-            return parts[field]
+        if named and (value := find_nested(parts, field)) is not MISSING:
+            return value
         if named:
             hint = did_you_mean(str(field), map(str, parts)) or f"; it has {_format_names(parts)}"
             raise ValueError(f"{self!r}: the row has no field {field!r}{hint}")
@@ -280,6 +281,12 @@ class Fields(_ConfiguredMap):
 def _tuple_getter(places: list[Any]) -> Callable[[Any], Any]:
     first = places[0]
     return operator.itemgetter(*places) if len(places) > 1 else lambda parts: (parts[first],)
+
+
+def column_names(function: Any) -> tuple[str, ...]:
+    """Return the names of the columns that a ready-made map function asks for."""
+    named = function.all if isinstance(function, Fields) else ()
+    return tuple(field for field in named if isinstance(field, str))
 
 
 def is_ready_made(function: Any) -> bool:

@@ -160,6 +160,14 @@ def _add_run(commands: Any) -> None:
         const=False,
         help="quotes in CSV are text, as in many TSV files",
     )
+    add("--sheet", action=StoreOnce, metavar="NAME", help="the sheet of Excel files to read")
+    add("--array", action=StoreOnce, metavar="KEY", help="the array to read in a JSON object")
+    add(
+        "--members",
+        action=StoreOnce,
+        metavar="PATTERN",
+        help="the files to read in archives, such as '*.csv'",
+    )
     add("--sort", action="store_true", help="sort the results by key")
     add(
         "--sort-values",

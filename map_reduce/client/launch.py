@@ -17,9 +17,15 @@ from msgspec.structs import replace
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
-from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
+from map_reduce.client.inputs.describe import (
+    describe_input,
+    describe_inputs,
+    pin_inputs,
+    with_columns,
+)
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
+from map_reduce.maps import column_names
 from map_reduce.messages import JobStatus
 from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyModule
@@ -55,6 +61,7 @@ def start_job(
 ) -> JobHandle:
     """Submit a job over ``data``. The handle keeps ``keeper`` alive."""
     began_s = time.monotonic()
+    data = with_columns(data, column_names(job.map))
     with contextlib.ExitStack() as undo:
         pinned = pin_inputs(data)
         for part in pinned:
@@ -111,6 +118,7 @@ def estimate_job(
     access: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
+    data = with_columns(data, column_names(job.map))
     with contextlib.ExitStack() as cleanup:
         for part in pin_inputs(data):
             cleanup.callback(part.let_go)

@@ -31,6 +31,7 @@ from map_reduce.pipeline.arguments import (
     name_call,
 )
 from map_reduce.pipeline.handle import PipelineHandle
+from map_reduce.pipeline.named_columns import as_rows, with_table_inputs
 from map_reduce.pipeline.planner import Planned, plan_pipeline, with_stored_groups
 from map_reduce.pipeline.runner import PipelineRunner
 from map_reduce.pipeline.tasks.outputs import choose_best
@@ -528,7 +529,8 @@ class Pipeline(Generic[T_co]):
                 )
             inputs.append(other._step)
             options = merge_options(options, other._options)
-        return Pipeline(self._runner, kind(name, find_user_line(), tuple(inputs), *fields), options)
+        step = kind(name, find_user_line(), tuple(inputs), *fields)
+        return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
 
     def _plan(self, action: str, output: plan.StageOutput) -> Planned:
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
@@ -543,6 +545,7 @@ class Pipeline(Generic[T_co]):
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
+        last = as_rows(last, key, self._runner.open_source)
         best: list[tuple[Any, Any]] = []
         planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
         handle = self._runner.start(planned, self._options)

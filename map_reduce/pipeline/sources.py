@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from itertools import accumulate, chain
 from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.describe import describe_input, with_columns
 from map_reduce.client.inputs.item_splits import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputError, shortened
@@ -57,6 +57,11 @@ class PipelineSource:
             assert isinstance(files, FileInput)
             return math.inf if files.pipes else files.size_bytes
         return ITEM_BYTES * len(data) if isinstance(data, Sized) else math.inf
+
+    def as_table(self, names: Sequence[str]) -> Any:
+        """Return its files as a table with columns of these names; None if nothing would change."""
+        table = with_columns(self._data, names)
+        return None if table is self._data else table
 
     @property
     def stored(self) -> StoredInput | None:

@@ -11,17 +11,13 @@ contain a raw line end, so an item can be put on one line.
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
-from collections.abc import Iterable, Iterator
-from itertools import chain
 
 import msgspec
 
 from map_reduce.errors import InputUnreadableError, shortened
 from map_reduce.messages.base import json_decoder
-from map_reduce.readers.lines import Lines, PieceAt
 
 ITEM_CHARACTERS_MAX = 256 << 20
 
@@ -44,39 +40,14 @@ _CLOSING_BRACKETS = {"{": "}", "[": "]"}
 _SPACE = re.compile(r"[ \t\n\r]*")
 
 
-_REST_OF_NUMBER = re.compile(r"[-+.eE\d]*")
+REST_OF_NUMBER = re.compile(r"[-+.eE\d]*")
 """A text that was read up to ``1.`` or ``1e`` has only a part of the number."""
 
 
-_LINE_ENDS = str.maketrans("\r\n", "  ")
+LINE_ENDS = str.maketrans("\r\n", "  ")
 
 
-def item_lines(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-    """Yield the items of an array as lines in UTF-8. Only the encoding of ``lines`` is used.
-
-    Raises:
-        InputEncodingError: some bytes are not text in this encoding.
-        InputUnreadableError: the text is no array, or is invalid from some item on.
-    """
-    decoder = codecs.getincrementaldecoder(lines.format.encoding)(lines.format.errors)
-    array = _ArrayParser(lines.path)
-    before = 0
-    for data, bytes_in in chain(pieces, ((b"", -1),)):
-        is_last = bytes_in < 0
-        try:
-            text = decoder.decode(data, is_last)
-        except UnicodeError as error:
-            raise lines.undecodable(error) from error
-        lines.skip_bytes(data)
-        if items := array.items(text, is_last):
-            read = before if is_last else bytes_in
-            yield "".join(items).encode("utf-8", "surrogatepass"), read
-        if array.failure:
-            raise array.failure
-        before = bytes_in
-
-
-class _ArrayParser:
+class ArrayParser:
     """The text of an array that was read but not yet returned as items.
 
     Attributes:
@@ -93,6 +64,11 @@ class _ArrayParser:
         self._decode = json.JSONDecoder().raw_decode
         self._split = json_decoder(list[msgspec.Raw]).decode
         self._expected = "["  # then "first", ",", "item" after a comma, and "end"
+
+    @property
+    def rest(self) -> str | None:
+        """The text after the array, once its end is reached."""
+        return "".join(self._parts) if self._expected == "end" else None
 
     def items(self, more: str, is_last: bool) -> list[str]:
         """Add text. Returns the items that are now complete, as lines."""
@@ -117,7 +93,7 @@ class _ArrayParser:
             return item_texts
         self._parts = [text[at:]]
         self._length = self._parsed_length = len(text) - at
-        if is_last and self._expected not in ("end", "["):
+        if is_last and self._expected != "end":
             what = "and the end of the array are missing: the file is not complete"
             self.failure = self._error("", what)
         return item_texts
@@ -125,15 +101,17 @@ class _ArrayParser:
     def _take_items(self, text: str, item_texts: list[str], is_last: bool) -> int:
         """Add the complete items to ``item_texts``. Returns where the rest begins."""
         at = self._find_start(text, 0)
-        if at < len(text) and (batch := self._take_batch(text, at)):
+        if at < len(text) and self._expected != "end" and (batch := self._take_batch(text, at)):
             lines, end = batch
             item_texts.append(lines)
             self._expected, at = ",", end
-        while (at := self._find_start(text, at)) < len(text):
+        while self._expected != "end" and (at := self._find_start(text, at)) < len(text):
+            if self._expected == "end":
+                break
             end = self._find_end(text, at, is_last)
             if not end:
                 break
-            item_texts.append(text[at:end].translate(_LINE_ENDS) + "\n")
+            item_texts.append(text[at:end].translate(LINE_ENDS) + "\n")
             self._expected, at = ",", end
             self._count += 1
         return at
@@ -160,20 +138,14 @@ class _ArrayParser:
         return None
 
     def _find_start(self, text: str, at: int) -> int:
-        """The start of the next item, or the end of the text."""
+        """The start of the next item, or the end of the array or the text."""
         while (at := _SPACE.match(text, at).end()) < len(text):  # type: ignore[union-attr]
             character = text[at]
             if self._expected == "[":
-                if character != "[":
-                    raise self._not_array_error(text[at:])
                 self._expected = "first"
-            elif self._expected == "end":
-                raise InputUnreadableError(
-                    f"{self._path!r} has more text after its JSON array: {shortened(text[at:])!r}. "
-                    "If each line is a JSON value, pass JsonLines(…)"
-                )
             elif character == "]" and self._expected != "item":
                 self._expected = "end"
+                return at + 1
             elif character == "]":
                 raise self._error("", "is missing: the array has a comma after its last item")
             elif self._expected in ("first", "item"):
@@ -203,18 +175,11 @@ class _ArrayParser:
             return 0
         except RecursionError as error:
             raise self._error(text[at:], "is nested too deeply") from error
-        can_continue = _REST_OF_NUMBER.match(text, end).end() == len(text)  # type: ignore[union-attr]
+        can_continue = REST_OF_NUMBER.match(text, end).end() == len(text)  # type: ignore[union-attr]
         return end if is_last or not can_continue else 0
 
     def _error(self, text: str, reason: str) -> InputUnreadableError:
         excerpt = f": {shortened(text)!r}" if text else ""
         return InputUnreadableError(
             f"item {self._count} of {self._path} (counted from 0) {reason}{excerpt}"
-        )
-
-    def _not_array_error(self, text: str) -> InputUnreadableError:
-        return InputUnreadableError(
-            f"{self._path!r} is not a JSON array: it begins with {shortened(text)!r}. If each line "
-            "is a JSON value, pass JsonLines(…); if the array is inside an object, pass "
-            'json.load(open(…))["name"]'
         )

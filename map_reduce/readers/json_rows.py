@@ -1,6 +1,6 @@
 """Reads JSON values as records.
 
-Each value is in a line. The items of an array are first converted to lines (``json_array.py``).
+Each value is in a line. The items of an array are first converted to lines (``json_documents.py``).
 """
 
 from __future__ import annotations
@@ -33,6 +33,18 @@ _DECODING_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 class JsonLine(RecordKind):
     """A JSON value in each line that is not empty."""
 
+    def begin(
+        self, first: bytes, format: TextFormat, start: int, path: str
+    ) -> tuple[TextFormat, int, int]:
+        text = first[start:].decode(format.encoding, "replace")
+        if self.rows.kind == "json" and not _parse_all([text.partition("\n")[0]]):
+            from map_reduce.readers.json_documents import has_values_without_lines  # seldom needed
+
+            if has_values_without_lines(text):
+                rows = msgspec.structs.replace(format.rows, kind="values")
+                format = msgspec.structs.replace(format, rows=rows)
+        return format, start, 0
+
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
@@ -57,7 +69,7 @@ class JsonItem(JsonLine):
 
 
 class ArrayItems(JsonItem):
-    """The items of a JSON array."""
+    """The items of a JSON array, or JSON values that do not each have a line."""
 
     is_cut = False
     is_scanned = True
@@ -65,12 +77,13 @@ class ArrayItems(JsonItem):
     def unwrapped(
         self, lines: Lines, pieces: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        from map_reduce.readers.json_array import item_lines  # late: few jobs need it
+        from map_reduce.readers.json_documents import JsonItems  # late: few jobs need it
 
-        return TextFormat("utf-8", "surrogatepass", rows=Rows("items")), item_lines(lines, pieces)
+        items = JsonItems(lines, pieces, self.rows.part, are_values=self.rows.kind == "values")
+        return TextFormat("utf-8", "surrogatepass", rows=Rows("items")), items
 
 
-def _parse_all(lines: Iterable[bytes]) -> list[Any]:
+def _parse_all(lines: Iterable[bytes | str]) -> list[Any]:
     """Return the values of lines of UTF-8; none if a line is empty, unusual or invalid."""
     try:
         return [*map(_decode, lines)]
@@ -108,9 +121,6 @@ def _parse_leniently(lines: Lines, number: int, text: str) -> Any:
             reason += f". {_ONE_PER_LINE_ADVICE}"
         elif number and not rest:
             reason += ". It is cut off: perhaps the file is not complete, or is still being written"
-        elif not rest and (begin := text.lstrip()[0]) in "[{":
-            advice = (
-                "JsonArray(…)" if begin == "[" else f"json.load(open(…)). {_ONE_PER_LINE_ADVICE}"
-            )
-            reason += f". The file seems to be one JSON value over several lines; pass {advice}"
+        elif not rest and text.lstrip()[0] in "[{":
+            reason += ". The file seems to be one JSON value over several lines; pass JsonArray(…)"
         return bad_record(lines, number, text, reason)

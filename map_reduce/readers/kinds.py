@@ -130,6 +130,7 @@ _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
     "json": JsonLine,
     "items": JsonItem,
     "array": ArrayItems,
+    "values": ArrayItems,
     "grouped": _grouped,
     "separated": _separated,
     "whole": WholeText,

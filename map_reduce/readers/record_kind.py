@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -14,6 +15,20 @@ NumberedRecords = tuple[Sequence[int], list[Any], int]
 split were read up to their end."""
 
 
+class ConvertedText(ABC):
+    """The pieces of a text that is made from a file of another form.
+
+    Attributes:
+        findings: what was recognised in the file so far, each with the argument that overrides it.
+    """
+
+    def __init__(self) -> None:
+        self.findings: list[str] = []
+
+    @abstractmethod
+    def __iter__(self) -> Iterator[PieceAt]: ...
+
+
 class RecordKind:
     """The reader of one kind of record.
 
@@ -24,6 +39,7 @@ class RecordKind:
             as the key.
         is_text: whether they are text, which can be packed and has an encoding.
         is_table: whether this is a :class:`~map_reduce.readers.tables.TableRows`.
+        is_packed: whether the format is compressed in itself.
         is_cut: whether a file can be cut between records.
         is_scanned: whether a worker reads everything before its part of a file.
         follows_lines: whether records end at line ends, whatever these are.
@@ -32,6 +48,7 @@ class RecordKind:
     unit = "line"
     is_text = True
     is_table = False
+    is_packed = False
     is_cut = True
     is_scanned = False
     follows_lines = True

@@ -171,6 +171,7 @@ def _unpack_texts(
     source: SplitStream | PipeStream,
     piece_bytes: int,
     depth: int = 0,
+    is_member: bool = False,
 ) -> Iterator[Text]:
     first = stream.read(max(DETECTION_BYTES, piece_bytes))
     packing = detect_packing(first, path) if get_record_kind(format).is_text else ""
@@ -178,8 +179,9 @@ def _unpack_texts(
         format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
         raw_pieces = _read_pieces(stream, source, piece_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
-        format, pieces = get_record_kind(format).unwrapped(lines, raw_pieces)
-        yield Text(path, format, start, line, pieces, depth > 0)
+        kind = get_record_kind(format)
+        format, pieces = kind.unwrapped(lines, raw_pieces)
+        yield Text(path, format, start, line, pieces, depth > 0 or kind.is_packed)
     elif depth == NESTED_MAX:
         raise InputUnreadableError(
             f"{path!r} is compressed or archived more than {NESTED_MAX} times"
@@ -190,8 +192,11 @@ def _unpack_texts(
             packed: Any = stream
         else:
             packed = PushbackStream(first, stream)
-        for name, inner in unpack(packed, packing, path):
-            texts = _unpack_texts(inner, name, format, source, piece_bytes, depth + 1)
+        members = "" if is_member else format.rows.members
+        for name, inner in unpack(packed, packing, path, members):
+            texts = _unpack_texts(
+                inner, name, format, source, piece_bytes, depth + 1, is_member or name != path
+            )
             yield from texts if name == path else _member_texts(texts, name, format)
 
 

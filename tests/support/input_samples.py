@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Callable
 from typing import NamedTuple
 
-from map_reduce import Csv, Files, JsonArray, JsonLines, Parquet, TextRecords, WholeFiles
+from map_reduce import Csv, Excel, Files, JsonArray, JsonLines, Parquet, TextRecords, WholeFiles
+from map_reduce.files import TableOfAnyKind
 
 
 class Sample(NamedTuple):
@@ -37,11 +39,24 @@ def table(names: list[str]) -> bytes:
     return bytes(sink.getvalue())
 
 
+def workbook(names: list[str]) -> bytes:
+    import openpyxl
+
+    book, sink = openpyxl.Workbook(write_only=True), io.BytesIO()
+    sheet = book.create_sheet()
+    for row in [("name", "x"), *((name, 1) for name in names)]:
+        sheet.append(row)
+    book.save(sink)
+    return sink.getvalue()
+
+
 SAMPLES = {
     "lines": Sample("lines", lines("%\n"), Files),
     "csv": Sample("csv", lambda names: b"name,x\n" + lines('%,"1\n2"\n')(names), Csv),
     "jsonl": Sample("jsonl", lines('["%"]\n'), JsonLines),
     "json": Sample("json", lambda names: json.dumps(names).encode(), JsonArray, is_cut=False),
+    "excel": Sample("excel", workbook, Excel, is_cut=False),
+    "detected": Sample("jsonl", lines('{"name": "%"}\n'), TableOfAnyKind),
     "parquet": Sample("parquet", table, Parquet),
     "batches": Sample(
         "parquet", table, lambda *paths: Parquet(*paths, batches=True), is_whole=True

@@ -221,6 +221,8 @@ def split_file(
         if packing or kind.is_scanned:
             return _split_by_scanning(whole, file, packing, processes)
         format, start, line = detect_format(first, whole.format, path)
+        if get_record_kind(format).is_scanned:
+            return _split_by_scanning(whole, file, packing, processes)
         ends = line_ends(format)
         if ends.is_stateful:
             return [whole]

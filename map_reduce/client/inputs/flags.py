@@ -11,7 +11,17 @@ from map_reduce.errors import (
 )
 from map_reduce.files import INPUT_FORMATS, Files
 
-INPUT_FLAGS = ("begin", "separator", "header", "skip_lines", "escape", "quotes")
+INPUT_FLAGS = (
+    "begin",
+    "separator",
+    "header",
+    "skip_lines",
+    "escape",
+    "quotes",
+    "sheet",
+    "array",
+    "members",
+)
 
 _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
 
@@ -30,6 +40,8 @@ def files_from_flags(
     import inspect  # late: only commands need it
 
     arguments: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
+    if format == "lines" and arguments.keys() & {"sheet", "array"}:
+        format = "excel" if "sheet" in arguments else "json"
     if "separator" in arguments:  # a shell passes \\n as two characters
         arguments["separator"] = re.sub(
             r"\\[nt0]", lambda escape: _ESCAPED[escape[0]], arguments["separator"]

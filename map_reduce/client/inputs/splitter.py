@@ -33,6 +33,7 @@ from map_reduce.util.lazy import LazyModule
 if TYPE_CHECKING:
     from map_reduce.client.inputs import (
         file_splits,
+        part_notices,
         reservoir,
         stable_files,
         stable_items,
@@ -46,6 +47,7 @@ else:  # only for files, and for jobs that sort or have a cache
     stable_files = LazyModule("map_reduce.client.inputs.stable_files")
     stable_items = LazyModule("map_reduce.client.inputs.stable_items")
     stored_contents = LazyModule("map_reduce.client.inputs.stored_contents")
+    part_notices = LazyModule("map_reduce.client.inputs.part_notices")
     reservoir = LazyModule("map_reduce.client.inputs.reservoir")
     file_splits = LazyModule("map_reduce.client.inputs.file_splits")
     table_warnings = LazyModule("map_reduce.client.inputs.table_warnings")
@@ -120,6 +122,8 @@ class InputSplitter:
         if not isinstance(source, FileInput):
             return source
         _check_table_rows(source)
+        if source.format.rows.kind in ("array", "workbook"):
+            part_notices.tell_chosen_part(self._access, source)
         if not source.pipes:
             return source
         self._access.expect_work()

@@ -8,10 +8,9 @@ from typing import Any
 from map_reduce.errors import did_you_mean, shortened, shown
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.pipeline.plan import ItemKey
+from map_reduce.util.nested import MISSING, find_nested
 
 KeyFunction = Callable[[Any], Any]
-
-_MISSING: Any = object()
 
 
 def key_function(key: ItemKey) -> KeyFunction:
@@ -29,7 +28,7 @@ def _column_getter(name: str | int) -> KeyFunction:
         try:
             return item[name]
         except (LookupError, TypeError):
-            if (value := _find_column(item, name)) is not _MISSING:
+            if (value := _find_column(item, name)) is not MISSING:
                 return value
         raise _no_column_error(item, name)
 
@@ -39,23 +38,23 @@ def _column_getter(name: str | int) -> KeyFunction:
 def _find_column(item: Any, name: str | int) -> Any:
     """Return a column of a dict, an attribute of an object, or the column of a row in a pair."""
     if isinstance(item, Mapping):
-        return item.get(name, _MISSING)
+        return find_nested(item, name)
     if type(item) is tuple and isinstance(name, str):
         return _find_in_pair(item, name)
     has_attributes = isinstance(name, str) and type(item).__module__ != "builtins"
-    return getattr(item, str(name), _MISSING) if has_attributes else _MISSING
+    return getattr(item, str(name), MISSING) if has_attributes else MISSING
 
 
 def _find_in_pair(pair: tuple[Any, ...], name: str) -> Any:
     """Return the column of the pair's rows, as a join or a dict of reducers gives them. A missing
     side of a join can be the one that has it."""
-    values = [value for row in pair if (value := _find_column(row, name)) is not _MISSING]
+    values = [value for row in pair if (value := _find_column(row, name)) is not MISSING]
     if any(value != values[0] and value is not values[0] for value in values[1:]):
         raise KeyError(
             f"both sides of the pair have a column {name!r}, with different values; choose one "
             f"with a function, such as lambda pair: pair[0][{name!r}]"
         )
-    return values[0] if values else None if any(row is None for row in pair) else _MISSING
+    return values[0] if values else None if any(row is None for row in pair) else MISSING
 
 
 def _no_column_error(item: Any, name: str | int) -> Exception:

@@ -6,9 +6,12 @@ The libraries are imported when they are first needed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
 from typing import Any
 
 from map_reduce.errors import InputUnreadableError
+
+NAMES_SHOWN = 5
 
 _ENCRYPTED = 1
 """The flag of an encrypted member in a zip archive."""
@@ -26,14 +29,18 @@ def _zip_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
             "read; unpack it first"
         )
     archive = zipfile.ZipFile(source)
+    if "xl/workbook.xml" in archive.namelist():
+        raise InputUnreadableError(
+            f"{path!r} is an Excel workbook, which has no lines; for its rows, pass Excel(…) or "
+            "--input-format excel"
+        )
     if _OFFICE_MEMBERS & set(archive.namelist()):
         raise InputUnreadableError(
             f"{path!r} is an Office document, which has no lines; save it as CSV or as text"
         )
     for member in archive.infolist():
-        if member.is_dir() or not _is_data_file(member.filename):
-            continue
-        yield member.filename, _ZipMember(archive, member, path)
+        if not member.is_dir():
+            yield member.filename, _ZipMember(archive, member, path)
 
 
 class _ZipMember:
@@ -93,13 +100,53 @@ def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
 
     with tarfile.open(fileobj=source, mode="r|", tarinfo=_TarMember) as archive:
         for member in archive:
-            if member.isreg() and _is_data_file(member.name):
+            if member.isreg():
                 yield member.name, archive.extractfile(member)
 
 
-def _is_data_file(name: str) -> bool:
-    """Skip files that macOS adds to archives, with icons and the like."""
-    return not name.startswith("__MACOSX/") and not name.rpartition("/")[2].startswith("._")
+def choose_members(
+    members: Iterator[tuple[str, Any]], pattern: str, path: str
+) -> Iterator[tuple[str, Any]]:
+    """Yield the members that match a pattern, or all if it is "". Hidden ones are left out, unless
+    the pattern names them.
+
+    Raises:
+        InputUnreadableError: the archive has files, but none is chosen.
+    """
+    wanted = pattern.removeprefix("./").split("/")
+    hidden_wanted = [*filter(_is_hidden, wanted)]
+    left_out: list[str] = []
+    is_any_chosen = False
+    for name, member in members:
+        parts = [part for part in name.split("/") if part not in ("", ".", "..")]
+        is_hidden = any(
+            _is_hidden(part) and not any(fnmatchcase(part, each) for each in hidden_wanted)
+            for part in parts
+        )
+        if not is_hidden and (not pattern or _matches(parts, ["**", *wanted])):
+            is_any_chosen = True
+            yield name, member
+        elif len(left_out) < NAMES_SHOWN and not name.startswith("__MACOSX/"):
+            left_out.append(name)
+    if left_out and not is_any_chosen:
+        problem = f"no file that matches {pattern!r}" if pattern else "only hidden files"
+        raise InputUnreadableError(
+            f"{path!r} has {problem}; choose files with members= or --members. It has names such "
+            f"as {', '.join(map(repr, left_out))}"
+        )
+
+
+def _is_hidden(name: str) -> bool:
+    """Whether a file or folder is hidden, or one that macOS, Windows or Office adds."""
+    return name.startswith((".", "~$")) or name in ("__MACOSX", "Thumbs.db", "desktop.ini")
+
+
+def _matches(parts: list[str], wanted: list[str]) -> bool:
+    if not wanted:
+        return not parts
+    if wanted[0] == "**":
+        return any(_matches(parts[at:], wanted[1:]) for at in range(len(parts) + 1))
+    return bool(parts) and fnmatchcase(parts[0], wanted[0]) and _matches(parts[1:], wanted[1:])
 
 
 ARCHIVE_READERS: dict[str, Callable[[Any, str], Iterator[tuple[str, Any]]]] = {

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
-from map_reduce.readers.storage.archives import ARCHIVE_READERS
+from map_reduce.readers.storage.archives import ARCHIVE_READERS, choose_members
 from map_reduce.readers.storage.decompressors import DECOMPRESSORS
 from map_reduce.readers.storage.streams import DeferredErrorStream, Stream
 
@@ -45,7 +45,11 @@ _BINARY_FORMATS = (
     (b"Obj\x01", "an Avro file", "read it with fastavro, and pass its records"),
     (b"SQLite format 3\0", "an SQLite database", "pass the rows of a query"),
     (b"\x89HDF\r\n", "an HDF5 file", "read it with h5py or pandas, and pass its rows"),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "an old Excel or Word file", "save it as CSV or text"),
+    (
+        b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1",
+        "an old Excel or Word file",
+        "save it as .xlsx, CSV or text",
+    ),
     (b"\x89PNG\r\n", "an image", _IMAGE_ADVICE),
     (b"\xff\xd8\xff", "an image", _IMAGE_ADVICE),
     (b"GIF89a", "an image", _IMAGE_ADVICE),
@@ -79,12 +83,13 @@ def detect_packing(head: bytes, path: str) -> str:
     return "tar" if head[257:262] == b"ustar" else ""
 
 
-def unpack(source: Any, packing: str, path: str) -> Iterator[tuple[str, Stream]]:
+def unpack(source: Any, packing: str, path: str, pattern: str = "") -> Iterator[tuple[str, Stream]]:
     """Yield the texts in a packed file, each with the path of the file or of the archive's member.
     Read each text before the next one.
 
     Args:
         source: the file, from its beginning. For a zip archive it must support ``seek``.
+        pattern: chooses members of an archive.
 
     Raises:
         InputUnreadableError: the file is damaged, or a library for it is not installed. Reading a
@@ -92,7 +97,9 @@ def unpack(source: Any, packing: str, path: str) -> Iterator[tuple[str, Stream]]
     """
     open_ = ARCHIVE_READERS.get(packing)
     members = (
-        iter([("", DECOMPRESSORS[packing](source, path))]) if open_ is None else open_(source, path)
+        iter([("", DECOMPRESSORS[packing](source, path))])
+        if open_ is None
+        else choose_members(open_(source, path), pattern, path)
     )
     reporter = _DamageReporter(path, packing)
     while (member := reporter(lambda: next(members, None))) is not None:

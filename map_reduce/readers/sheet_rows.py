@@ -1,0 +1,177 @@
+"""Reads the rows of a sheet as records.
+
+A workbook is first converted to a text with a line for each row, which is then cut, sent and
+cached like any other. A line is a JSON array of cells, or empty if its row is left out.
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from map_reduce.errors import InputUnreadableError
+from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
+from map_reduce.readers.workbooks import Sheet
+
+SAMPLE_ROWS = 200
+"""How many rows with cells show where the table is."""
+
+PIECE_ROWS = 1 << 10
+
+NumberedRow = tuple[int, list[Any]]
+
+_TIME_TYPES: dict[str, Callable[[Any], Any]] = {
+    "date": datetime.date.fromisoformat,
+    "time": datetime.time.fromisoformat,
+    "datetime": datetime.datetime.fromisoformat,
+    "timedelta": lambda seconds: datetime.timedelta(seconds=seconds),
+}
+
+
+class SheetRows(RecordKind):
+    """The lines that were made from the rows of a sheet."""
+
+    unit = "row"
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[NumberedRecords]:
+        decode = json.JSONDecoder(object_hook=_decode_time).decode
+        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+            rows = {
+                number: dict(zip(self.rows.columns, decode(text), strict=True))
+                for number, text in zip(numbers, texts, strict=True)
+                if text
+            }
+            if rows:
+                yield [*rows], [*rows.values()], bytes_in
+
+
+class Workbook(RecordKind):
+    """The rows of one sheet of a workbook."""
+
+    unit = "row"
+    is_text = False
+    is_cut = False
+    is_packed = True
+
+    def unwrapped(
+        self, lines: Lines, pieces: Iterable[PieceAt]
+    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        all_pieces = [*pieces]
+        data = b"".join(piece for piece, _ in all_pieces)
+        if not data:
+            return TextFormat(rows=Rows("sheet")), ()
+        sheet = Sheet(data, lines.path, self.rows.part)
+        text = _SheetText(sheet, self.rows, lines.path, all_pieces[-1][1])
+        return TextFormat(rows=Rows("sheet", columns=tuple(text.columns.values()))), text
+
+
+class _SheetText(ConvertedText):
+    """The lines of a sheet.
+
+    Attributes:
+        columns: the names of the columns, by their positions.
+    """
+
+    def __init__(self, sheet: Sheet, wanted: Rows, path: str, size_bytes: int) -> None:
+        super().__init__()
+        self._size_bytes = size_bytes
+        rows = islice(enumerate(sheet.rows()), max(0, wanted.skip), None)
+        filled = ((number, row) for number, row in rows if any(map(_is_filled, row)))
+        sample = [*islice(filled, SAMPLE_ROWS)]
+        if sheet.others and not wanted.part:
+            others = ", ".join(map(repr, sheet.others))
+            self.findings.append(f"the sheet {sheet.name!r}, not {others} (sheet=)")
+        self._names: list[Any] = []
+        self.columns: dict[int, str] = {}
+        if sample and wanted.columns:
+            first_column = min(min(_filled_columns(row)) for _, row in sample)
+            self.columns = dict(enumerate(wanted.columns, first_column))
+        elif sample:
+            titles = _count_title_rows(sample) if wanted.skip < 0 else 0
+            (number, self._names), *sample = sample[titles:]
+            where = f"row {number + 1} of the sheet {sheet.name!r} in {path!r}"
+            self.columns = _name_columns(self._names, sample, where)
+            if titles:
+                self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
+        self._rows = chain(sample, filled)
+
+    def __iter__(self) -> Iterator[PieceAt]:
+        encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
+        written = 0
+        while batch := [*islice(self._rows, PIECE_ROWS)]:
+            lines = []
+            for number, row in batch:
+                if row != self._names:
+                    cells = [row[at] if at < len(row) else None for at in self.columns]
+                    lines += ["\n" * (number - written), encode(cells), "\n"]
+                    written = number + 1
+            yield "".join(lines).encode(), self._size_bytes
+
+
+def _is_filled(cell: Any) -> bool:
+    return bool(cell.strip()) if isinstance(cell, str) else cell is not None
+
+
+def _filled_columns(row: list[Any]) -> set[int]:
+    return {at for at, cell in enumerate(row) if _is_filled(cell)}
+
+
+def _count_title_rows(sample: list[NumberedRow]) -> int:
+    """Return how many of these rows stand above the names.
+
+    The names cover most columns of the table, and are text. A title fills few of them, or an empty
+    row sets it apart from a full row of text.
+    """
+    filled = [_filled_columns(row) for _, row in sample]
+    uses = Counter(chain.from_iterable(columns for columns in filled if len(columns) > 1))
+    table = {at for at, count in uses.items() if 2 * count >= max(uses.values())}
+    for index, columns in enumerate(filled):
+        lacks_only_index = bool(table) and columns == table - {min(table)}  # as pandas saves it
+        if 2 * len(columns & table) > len(table) or lacks_only_index:
+            break
+    else:
+        return 0
+    for later in range(index, len(sample)):
+        number, row = sample[later]
+        if filled[later] >= table:
+            is_apart = later > index and number > sample[later - 1][0] + 1
+            if is_apart and all(isinstance(row[at], str) for at in table):
+                return later
+            break
+    return index if any(isinstance(cell, str) for cell in sample[index][1]) else 0
+
+
+def _name_columns(names: list[Any], below: list[NumberedRow], where: str) -> dict[int, str]:
+    """Return the names by the positions of their columns. One without a name gets its letter."""
+    from openpyxl.utils import get_column_letter
+
+    named = _filled_columns(names)
+    columns = {
+        at: str(names[at]).strip() if at in named else get_column_letter(at + 1)
+        for at in sorted(named.union(*(_filled_columns(row) for _, row in below)))
+    }
+    name, count = Counter(columns.values()).most_common(1)[0]
+    if count > 1:
+        raise InputUnreadableError(
+            f"{where} names several columns {name!r}; to name them yourself, pass "
+            "Excel(…, header=[…]) with skip_lines= for all rows above the data"
+        )
+    return columns
+
+
+def _encode_time(value: Any) -> dict[str, Any]:
+    is_duration = isinstance(value, datetime.timedelta)
+    return {type(value).__name__: value.total_seconds() if is_duration else value.isoformat()}
+
+
+def _decode_time(tagged: dict[str, Any]) -> Any:
+    ((name, value),) = tagged.items()
+    return _TIME_TYPES[name](value)
