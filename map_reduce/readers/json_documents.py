@@ -89,9 +89,10 @@ class JsonItems(ConvertedText):
                 "line is a JSON value, pass JsonLines(…)"
             )
         if text.peek():
+            what = "array" if first == "[" else "object"
             raise InputUnreadableError(
-                f"{self._path!r} has more text after its JSON {'array' if first == '[' else 'object'}"
-                f": {text.excerpt()!r}. If each line is a JSON value, pass JsonLines(…)"
+                f"{self._path!r} has more text after its JSON {what}: {text.excerpt()!r}. If each "
+                "line is a JSON value, pass JsonLines(…)"
             )
 
     def _values(self) -> Iterator[str]:
@@ -126,6 +127,8 @@ class JsonItems(ConvertedText):
         for key, items in filled.items():
             self._choose(key)
             yield "".join(f"{json.dumps(item)}\n" for item in items)
+        if self._others and not filled:
+            self._choose(next(iter(self._others)))
         if not self._others:
             yield "".join(passed).translate(LINE_ENDS) + "\n"
 

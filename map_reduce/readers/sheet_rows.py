@@ -133,12 +133,9 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     filled = [_filled_columns(row) for _, row in sample]
     uses = Counter(chain.from_iterable(columns for columns in filled if len(columns) > 1))
     table = {at for at, count in uses.items() if 2 * count >= max(uses.values())}
-    for index, columns in enumerate(filled):
-        lacks_only_index = bool(table) and columns == table - {min(table)}  # as pandas saves it
-        if 2 * len(columns & table) > len(table) or lacks_only_index:
-            break
-    else:
-        return 0
+    without_index = set(sorted(table)[1:])  # pandas gives its index no name
+    are_wide = [2 * len(used & table) > len(table) or used == without_index for used in filled]
+    index = are_wide.index(True) if any(are_wide) else 0
     for later in range(index, len(sample)):
         number, row = sample[later]
         if filled[later] >= table:

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.record_kind import RecordKind
+from map_reduce.util.nested import MISSING, find_nested
 
 _FORMATS = {
     **dict.fromkeys(("csv", "tsv", "tab", "psv"), "csv"),
@@ -65,8 +67,24 @@ def _begins_with_row(text: str, columns: Collection[str]) -> bool:
         first, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
         return re.match(r".*\S.*\n\{", text) is not None  # a damaged line, or a long object
-    has_columns = any(name in first or name.partition(".")[0] in first for name in columns)
-    return has_columns or bool(text[end:].strip())
+    if text[end:].strip():
+        return True
+    inner_rows = _rows_in_arrays(first)
+    return _has_column(first, columns) and not any(_has_column(row, columns) for row in inner_rows)
+
+
+def _has_column(row: dict[str, Any], columns: Collection[str]) -> bool:
+    return any(find_nested(row, name) is not MISSING for name in columns)
+
+
+def _rows_in_arrays(outer: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    objects = [outer]
+    while objects:
+        for value in objects.pop().values():
+            if isinstance(value, dict):
+                objects.append(value)
+            elif isinstance(value, list):
+                yield from (item for item in value if isinstance(item, dict))
 
 
 class DetectedRows(RecordKind):

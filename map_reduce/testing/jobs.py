@@ -20,12 +20,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.client.inputs.describe import describe_input, list_inputs
+from map_reduce.client.inputs.describe import describe_input, list_inputs, with_columns
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.counters import Origin, providing_origins
 from map_reduce.errors import MapReduceError
 from map_reduce.files import Files
 from map_reduce.job import MapFunction, ReduceFunction
+from map_reduce.maps import column_names
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import SentRecord, copy_records, read_records
 from map_reduce.testing.sequential_run import describe_difference, run_loop
@@ -80,6 +81,7 @@ def run_under_chaos(
         AssertionError: the result differs, or the job failed; the message has the differences, the
             seed, and the faults.
     """
+    data = with_columns(data, column_names(map))
     records = list(read_records(data, keep=True))
     reads_files = _are_files(data)
     sent = data if reads_files else copy_records(records)

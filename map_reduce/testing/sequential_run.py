@@ -6,8 +6,10 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from typing import Any
 
+from map_reduce.client.inputs.describe import with_columns
 from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
+from map_reduce.maps import column_names
 from map_reduce.reducers import Reducer, as_reducer
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.util.blocking import BlockingCaller
@@ -41,7 +43,7 @@ def sequential(
     ...            lambda word, counts: sum(counts))
     {'a': 1, 'b': 2}
     """
-    with closing(read_records(data)) as records:
+    with closing(read_records(with_columns(data, column_names(map)))) as records:
         return run_loop(records, map, reduce, combine, sort, sort_values)
 
 

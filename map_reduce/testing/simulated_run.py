@@ -22,8 +22,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.calls import is_async
+from map_reduce.client.inputs.describe import with_columns
 from map_reduce.counters import counting
 from map_reduce.job import Job, MapFunction, ReduceFunction
+from map_reduce.maps import column_names
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
@@ -105,7 +107,7 @@ class _SimulatedJob:
         data: Any,
         job: Job,
     ) -> None:
-        records = list(read_records(data, keep=True))
+        records = list(read_records(with_columns(data, column_names(map)), keep=True))
         self._records = copy_records(records)
         # Pickled before they run here, so that their state after the run is not sent.
         self._functions = pickle_functions_by_value(job)

@@ -246,7 +246,7 @@ def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:
     path.write_text('{"a": "\\ud83d"}\n{"a"\n')
     with pytest.raises(InputUnreadableError, match=r"line 1 of .* is not valid JSON"):
         records(JsonLines(path), tmp_path)
-    path.write_text('{"a": 1} {"a": 2}\n')
+    path.write_text('{}\n{"a": 1} {"a": 2}\n')
     with pytest.raises(InputUnreadableError, match=r"Extra data.* put each on a line"):
         records(JsonLines(path), tmp_path)
     for text in ('[\n{"a": 1}\n]\n', '[{"a": 1},\n{"a": 2}]\n'):
@@ -254,8 +254,7 @@ def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:
         with pytest.raises(InputUnreadableError, match=r"pass JsonArray"):
             records(JsonLines(path), tmp_path)
     path.write_text('{"a": 1,\n"b": 2}\n')
-    with pytest.raises(InputUnreadableError, match=r"pass json\.load"):
-        records(JsonLines(path), tmp_path)
+    assert records(JsonLines(path), tmp_path) == [(0, {"a": 1, "b": 2})]
     path.write_text('{"a": 1},\n{"a": 2}\n')
     with pytest.raises(InputUnreadableError, match=r"Remove the comma at its end"):
         records(JsonLines(path), tmp_path)

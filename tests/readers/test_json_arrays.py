@@ -47,7 +47,7 @@ def test_items_are_those_of_the_array(
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("{}\n{}\n", r"is not a JSON array: it begins with .* pass JsonLines"),
+        ("a,b\n", r"is not a JSON array: it begins with .* pass JsonLines"),
         ("[1]\n[2]\n", "has more text after its JSON array"),
         ("[1, 2", "item 2 of .* the file is not complete"),
         ("[1, 2,", "item 2 of .* the file is not complete"),
