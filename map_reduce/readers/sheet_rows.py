@@ -18,6 +18,7 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
 from map_reduce.readers.workbooks import Sheet
+from map_reduce.util.column_names import AnySpellingRow
 
 SAMPLE_ROWS = 200
 """How many rows with cells show where the table is."""
@@ -43,9 +44,10 @@ class SheetRows(RecordKind):
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         decode = json.JSONDecoder(object_hook=_decode_time).decode
+        row_type = AnySpellingRow if self.rows.any_spelling else dict
         for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
             rows = {
-                number: dict(zip(self.rows.columns, decode(text), strict=True))
+                number: row_type(zip(self.rows.columns, decode(text), strict=True))
                 for number, text in zip(numbers, texts, strict=True)
                 if text
             }
@@ -70,7 +72,9 @@ class Workbook(RecordKind):
             return TextFormat(rows=Rows("sheet")), ()
         sheet = Sheet(data, lines.path, self.rows.part)
         text = _SheetText(sheet, self.rows, lines.path, all_pieces[-1][1])
-        return TextFormat(rows=Rows("sheet", columns=tuple(text.columns.values()))), text
+        columns = tuple(text.columns.values())
+        rows = Rows("sheet", columns=columns, any_spelling=self.rows.any_spelling)
+        return TextFormat(rows=rows), text
 
 
 class _SheetText(ConvertedText):
@@ -131,7 +135,10 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     row sets it apart from a full row of text.
     """
     filled = [_filled_columns(row) for _, row in sample]
-    uses = Counter(chain.from_iterable(columns for columns in filled if len(columns) > 1))
+    wide = [columns for columns in filled if len(columns) > 1]
+    if len(wide) < 2:  # one column, perhaps with a remark beside it
+        return 0
+    uses = Counter(chain.from_iterable(wide))
     table = {at for at, count in uses.items() if 2 * count >= max(uses.values())}
     without_index = set(sorted(table)[1:])  # pandas gives its index no name
     are_wide = [2 * len(used & table) > len(table) or used == without_index for used in filled]

@@ -95,5 +95,9 @@ class DetectedRows(RecordKind):
     ) -> tuple[TextFormat, int, int]:
         detected = format_of_text(first[start:].decode(format.encoding, "replace"), path)
         kind = {"jsonl": "json", "json": "array"}.get(detected, "csv")
-        format = replace(format, rows=replace(format.rows, kind=kind))
+        rows = replace(format.rows, kind=kind)
+        if kind == "csv":
+            is_default = (format.encoding, format.errors, start) == ("utf-8", "strict", 0)
+            rows = replace(rows, guesses_title=True, guesses_encoding=is_default)
+        format = replace(format, rows=rows)
         return get_record_kind(format).begin(first, format, start, path)

@@ -11,7 +11,7 @@ from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.maps import column_names
 from map_reduce.reducers import Reducer, as_reducer
-from map_reduce.testing.input_records import InputRecord, read_records
+from map_reduce.testing.input_records import InputRecord, read_records, recognise_map
 from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.ordering import in_order
 
@@ -43,7 +43,9 @@ def sequential(
     ...            lambda word, counts: sum(counts))
     {'a': 1, 'b': 2}
     """
-    with closing(read_records(with_columns(data, column_names(map)))) as records:
+    data = with_columns(data, column_names(map))
+    map = recognise_map(data, map)
+    with closing(read_records(data)) as records:
         return run_loop(records, map, reduce, combine, sort, sort_values)
 
 

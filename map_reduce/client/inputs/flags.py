@@ -18,6 +18,7 @@ INPUT_FLAGS = (
     "skip_lines",
     "escape",
     "quotes",
+    "decimal",
     "sheet",
     "array",
     "members",
@@ -27,7 +28,7 @@ _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
 
 
 def files_from_flags(
-    format: str, paths: Iterable[str], encoding: str, flags: Mapping[str, str | int | None]
+    format: str, paths: Iterable[str], encoding: str | None, flags: Mapping[str, str | int | None]
 ) -> Files:
     """Return the input of ``map-reduce run``, by the name of its ``--input-format``.
 
@@ -53,6 +54,6 @@ def files_from_flags(
         raise ConfigError(f"--{flag} is not for --input-format {format}")
     if format == "bytes":
         arguments["binary"] = True
-    if format not in ("parquet", "excel"):
+    if format not in ("parquet", "excel") and encoding is not None:
         arguments["encoding"] = encoding
     return INPUT_FORMATS[format](*paths, **arguments)

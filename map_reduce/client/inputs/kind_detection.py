@@ -46,7 +46,9 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
         return data
     arguments: dict[str, Any] = {"storage_options": files.storage_options}
     if format not in ("parquet", "excel"):
-        arguments |= {"encoding": files.encoding, "errors": files.errors, "members": files.members}
+        arguments |= {"errors": files.errors, "members": files.members}
+        if files.encoding != Files.encoding:  # otherwise that of CSV is recognised
+            arguments["encoding"] = files.encoding
     return INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
 
 
