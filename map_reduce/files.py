@@ -293,7 +293,7 @@ class Excel(Files[int, dict[str, Any]]):
 
     Args:
         paths, storage_options: as for :class:`Files`.
-        sheet: its name, or its position from 0; by default the first visible sheet with cells.
+        sheet: its name, or its position from 0; by default the first visible sheet with a table.
         header: names for the columns, if the sheet has no row of names.
         skip_lines: number of rows above the names; by default titles are recognised.
 

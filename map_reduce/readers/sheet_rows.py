@@ -117,7 +117,8 @@ class _SheetText(ConvertedText):
                     cells = [row[at] if at < len(row) else None for at in self.columns]
                     lines += ["\n" * (number - written), encode(cells), "\n"]
                     written = number + 1
-            yield "".join(lines).encode(), self._size_bytes
+            if lines:
+                yield "".join(lines).encode(), self._size_bytes
 
 
 def _is_filled(cell: Any) -> bool:
@@ -132,7 +133,8 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     """Return how many of these rows stand above the names.
 
     The names cover most columns of the table, and are text. A title fills few of them, or an empty
-    row sets it apart from a full row of text.
+    row sets it apart from a full row of text. Names of groups have gaps, and stand directly
+    above such a row, which has figures below it.
     """
     filled = [_filled_columns(row) for _, row in sample]
     wide = [columns for columns in filled if len(columns) > 1]
@@ -147,7 +149,12 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
         number, row = sample[later]
         if filled[later] >= table:
             is_apart = later > index and number > sample[later - 1][0] + 1
-            if is_apart and all(isinstance(row[at], str) for at in table):
+            below = sample[later + 1][1] if later + 1 < len(sample) else []
+            is_above_figures = any(isinstance(cell, int | float | datetime.date) for cell in below)
+            is_below_groups = (
+                later == index + 1 and is_above_figures and min(table) in filled[index]
+            )
+            if (is_apart or is_below_groups) and all(isinstance(row[at], str) for at in table):
                 return later
             break
     return index if any(isinstance(cell, str) for cell in sample[index][1]) else 0

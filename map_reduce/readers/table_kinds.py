@@ -49,7 +49,8 @@ def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> 
         columns: the names that are asked for.
     """
     beginning = beginning.lstrip("\ufeff\x1e \t\r\n")
-    if (named := format_of_name(path)) in ("csv", "jsonl"):
+    named = format_of_name(path)
+    if named == "csv" or (named == "jsonl" and not re.match(r"\[\s*\{", beginning)):
         return named
     if re.match(r'\[\s*([\[\]{]|$)|\[\s*"', beginning):
         return "json"

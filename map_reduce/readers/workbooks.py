@@ -18,12 +18,15 @@ _EXACT_INT_MAX = 1 << 53
 
 _BATCH_ROWS = 256
 
+_COVER_ROWS_MAX = 5
+"""A sheet with so few rows, of one cell each, is taken for a cover."""
+
 
 class Sheet:
     """One sheet of the workbook with these bytes.
 
     Args:
-        wanted: its name, "/" and its position, or "" for the first visible one with cells.
+        wanted: its name, "/" and its position, or "" for the first visible one with a table.
 
     Attributes:
         name: its name.
@@ -42,11 +45,7 @@ class Sheet:
         with _reporting_damage(path):
             sheets = self._open(data_only=True).worksheets
             visible = [sheet for sheet in sheets if sheet.sheet_state == "visible"] or sheets
-            self._sheet = (
-                _find_sheet(sheets, wanted, path)
-                if wanted
-                else next(filter(_has_cells, visible), visible[0])
-            )
+            self._sheet = _find_sheet(sheets, wanted, path) if wanted else _choose_sheet(visible)
         self.name: str = self._sheet.title
         self.others: list[str] = [sheet.title for sheet in visible if sheet is not self._sheet]
 
@@ -141,8 +140,17 @@ def _iterate_rows(sheet: Any) -> Iterator[Any]:
     return iter(sheet.iter_rows())
 
 
-def _has_cells(sheet: Any) -> bool:
-    return any(cell.value is not None for row in _iterate_rows(sheet) for cell in row)
+def _choose_sheet(sheets: list[Any]) -> Any:
+    """Return the first sheet with a table; else the first with any cells."""
+    with_cells = []
+    for sheet in sheets if len(sheets) > 1 else ():
+        counts = (sum(cell.value is not None for cell in row) for row in _iterate_rows(sheet))
+        widths = [*islice(filter(None, counts), _COVER_ROWS_MAX + 1)]
+        if len(widths) > _COVER_ROWS_MAX or max(widths, default=0) > 1:
+            return sheet
+        if widths:
+            with_cells.append(sheet)
+    return (with_cells or sheets)[0]
 
 
 def _to_python(cell: Any) -> Any:

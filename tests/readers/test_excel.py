@@ -9,6 +9,8 @@ import pytest
 from reader_helpers import records
 
 from map_reduce import Csv, Excel
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.table_warnings import warn_of_non_data_rows
 from map_reduce.errors import InputUnreadableError, is_missing_package
 
 NAMES, ROME, OSLO = ["city", "amount", "note"], ["Rome", 10, "x"], ["Oslo", 7.5]
@@ -40,6 +42,7 @@ def read(path, **arguments):
     [
         [NAMES, ROME, OSLO],
         [["Sales"], ["in euros"], NAMES, ROME, OSLO],
+        [["Place", "Values"], NAMES, ROME, OSLO],
         [["Made by", "Ann"], [], NAMES, ROME, OSLO],
         [[], NAMES, [], ROME, [" "], NAMES, OSLO, []],
         [[None, *row] for row in ([], NAMES, ROME, OSLO)],
@@ -83,11 +86,18 @@ def test_formulas_give_saved_values_whatever_size_the_sheet_declares(path):
 
 
 def test_the_choice_of_a_sheet(path):
-    save(path, Empty=[], Hidden=[["x"], [1]], March=[NAMES, ROME], April=[NAMES, OSLO])
+    save(
+        path,
+        Empty=[],
+        Cover=[["Sales"]],
+        Hidden=[["x"], [1]],
+        March=[NAMES, ROME],
+        April=[NAMES, OSLO],
+    )
     assert read(path) == ROWS[:1]
-    assert read(path, sheet="april") == read(path, sheet=3) == ROWS[1:]
+    assert read(path, sheet="april") == read(path, sheet=4) == ROWS[1:]
     assert read(path, sheet="Empty") == []
-    for sheet in ("May", 4):
+    for sheet in ("May", 5):
         with pytest.raises(InputUnreadableError, match=r"no sheet .*'March', 'April'"):
             read(path, sheet=sheet)
 
@@ -104,6 +114,12 @@ def test_other_files_are_explained(path, content, message):
     path.write_bytes(content)
     with pytest.raises(InputUnreadableError, match=message):
         read(path)
+
+
+def test_a_row_of_totals_is_warned_of(path):
+    save(path, Sales=[NAMES, ROME, OSLO, ["Total", 17.5]])
+    with pytest.warns(UserWarning, match="seems to be the total"):
+        warn_of_non_data_rows(describe_input(Excel(path)))
 
 
 def test_advice(path, monkeypatch):

@@ -64,7 +64,7 @@ def _as_files(data: Any) -> Files | None:
 def _detect(files: Files, columns: Collection[str]) -> str:
     """Return a name in ``INPUT_FORMATS``, or "" if the files can be read only once."""
     named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0])) if files.paths else ""
-    if named not in ("", "json"):
+    if named not in ("", "json", "jsonl"):
         return named
     try:
         listed = describe_input(files, skip_unreadable=True)

@@ -28,6 +28,8 @@ from map_reduce.readers.storage import local
 FILES_MAX = 3
 INSPECTED_BYTES = 1 << 14
 ROWS_COMPARED = 10
+WORKBOOK_BYTES_MAX = 256 << 10
+"""The last row of a sheet is found only by reading all of it."""
 
 # Compiled when they are first used, since few scripts read tables.
 _is_number = partial(re.fullmatch, r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?")
@@ -44,7 +46,9 @@ _is_total = partial(
 
 def warn_of_non_data_rows(files: FileInput) -> None:
     """Warn of the first row of a table that is not data, or of a JSON array read as lines."""
-    check = {"csv": _check_csv_rows, "json": _check_json_array}.get(files.format.rows.kind)
+    check = {"csv": _check_csv_rows, "json": _check_json_array, "workbook": _check_sheet_rows}.get(
+        files.format.rows.kind
+    )
     if check is None:
         return
     for path in files.paths[:FILES_MAX]:
@@ -104,6 +108,23 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     if block.packed:
         return ""
     last = rows[-1] if block.start + len(block.data) >= size else _last_row(whole, block)
+    return _check_total(last, columns, path)
+
+
+def _check_sheet_rows(path: str, files: FileInput) -> str:
+    """Return the warning about a row of totals in a small workbook, or ""."""
+    with file_splits.open_input(path, files) as (_, whole, _):
+        if whole.end > WORKBOOK_BYTES_MAX:
+            return ""
+    blocks = [*file_splits.read_split_blocks(whole, INSPECTED_BYTES)]
+    if not blocks:
+        return ""
+    row = blocks[-1].records(len(blocks[-1].data))[-1][1]
+    return _check_total(["" if cell is None else str(cell) for cell in row.values()], [*row], path)
+
+
+def _check_total(last: list[str], columns: Sequence[str], path: str) -> str:
+    """Return the warning about a last row that is the total of the others, or ""."""
     total = next((index for index, cell in enumerate(last) if _is_total(cell.strip(" :"))), None)
     if total is None or not any(map(_is_number, last)):
         return ""
