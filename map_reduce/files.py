@@ -189,13 +189,13 @@ class Csv(Files[int, _Record]):
         object.__setattr__(self, "_guessed", tuple(name for name in given if given[name] is None))
         skip_lines = 0 if skip_lines is None else skip_lines
         encoding = "utf-8" if encoding is None else encoding
-        super().__init__(
+        super().__init__(  # type: ignore[misc]
             *paths,
             encoding=encoding,
             errors=errors,
             members=members,
             storage_options=storage_options,
-        )  # type: ignore[misc]
+        )
         names = () if isinstance(header, bool | str) else tuple(header)
         if not isinstance(header, bool) and not (
             names and all(type(name) is str for name in names)
@@ -313,7 +313,7 @@ class Excel(Files[int, dict[str, Any]]):
         skip_lines: int | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(*paths, storage_options=storage_options)
+        super().__init__(*paths, storage_options=storage_options)  # type: ignore[misc]
         if not (
             sheet is None or (type(sheet) is int and sheet >= 0) or (type(sheet) is str and sheet)
         ):
@@ -474,13 +474,13 @@ class WholeFiles(Files[str, _Record]):
         members: str | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(
+        super().__init__(  # type: ignore[misc]
             *paths,
             encoding=encoding,
             errors=errors,
             members=members,
             storage_options=storage_options,
-        )  # type: ignore[misc]
+        )
         object.__setattr__(self, "binary", bool(binary))
 
     def _rows(self) -> dict[str, Any]:

@@ -78,6 +78,7 @@ class JsonItems(ConvertedText):
         elif first == "{":
             yield from self._object_items()
             while self._array and text.peek() == "{":  # such as pages of a web service
+                self._chosen, self._others = None, {}
                 yield from self._object_items()
         elif first == "[":
             raise InputUnreadableError(
@@ -110,7 +111,6 @@ class JsonItems(ConvertedText):
         yield "".join(lines)
 
     def _object_items(self) -> Iterator[str]:
-        self._chosen, self._others = None, {}
         passed: list[str] = []
         yield from self._search_object("", passed)
         if self._chosen is not None:
