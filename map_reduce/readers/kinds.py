@@ -121,7 +121,7 @@ def _sheet(rows: Rows) -> RecordKind:
 def _detected(rows: Rows) -> RecordKind:
     from map_reduce.readers.table_kinds import DetectedRows
 
-    return DetectedRows(rows)
+    return DetectedRows(rows, _create_kind)
 
 
 _KINDS: dict[str, Callable[[Rows], RecordKind]] = {

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.kinds import get_record_kind
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.record_kind import RecordKind
 from map_reduce.util.nested import MISSING, find_nested
 
@@ -91,6 +90,10 @@ def _rows_in_arrays(outer: dict[str, Any]) -> Iterator[dict[str, Any]]:
 class DetectedRows(RecordKind):
     """The rows of a pipe, whose format is not known until it is read."""
 
+    def __init__(self, rows: Rows, create_kind: Callable[[Rows], RecordKind]) -> None:
+        super().__init__(rows)
+        self._create_kind = create_kind
+
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
@@ -101,4 +104,4 @@ class DetectedRows(RecordKind):
             is_default = (format.encoding, format.errors, start) == ("utf-8", "strict", 0)
             rows = replace(rows, guesses_title=True, guesses_encoding=is_default)
         format = replace(format, rows=rows)
-        return get_record_kind(format).begin(first, format, start, path)
+        return self._create_kind(rows).begin(first, format, start, path)
