@@ -174,7 +174,7 @@ def test_a_damaged_header_is_not_the_end_of_an_archive(tmp_path: Path, damage: s
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        (zipped({"[Content_Types].xml": b"", "xl/workbook.xml": b""}), "an Office document"),
+        (zipped({"[Content_Types].xml": b"", "word/document.xml": b""}), "an Office document"),
         (b"PAR1" + bytes(9), "a Parquet file, which has no lines; for its rows, pass Parquet"),
         (b"%PDF-1.7\n", "a PDF file"),
         (b"\x89PNG\r\n\x1a\n", "an image, which has no lines; for its bytes, pass WholeFiles"),

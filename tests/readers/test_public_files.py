@@ -46,6 +46,10 @@ def test_json_test_suite(tmp_path: Path) -> None:
             value = ValueError
         if type(value) is list:
             assert same(records(JsonArray(path), tmp_path), [*enumerate(value)]), name
+        elif type(value) is dict:
+            arrays = [inner for inner in value.values() if type(inner) is list]
+            items = arrays[0] if arrays else [value]
+            assert same(records(JsonArray(path), tmp_path), [*enumerate(items)]), name
         else:
             with pytest.raises(InputUnreadableError, match=r"a\.json"):
                 pytest.fail(f"{name}: {records(JsonArray(path), tmp_path)}")
