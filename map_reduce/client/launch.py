@@ -22,9 +22,9 @@ from map_reduce.client.inputs.describe import (
     describe_inputs,
     pin_inputs,
     recognise_inputs,
-    with_columns,
 )
 from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.inputs.named_columns import with_columns
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names

@@ -12,9 +12,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.describe import describe_input, with_columns
+from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.item_splits import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.named_columns import with_columns
 from map_reduce.errors import InputError, shortened
 from map_reduce.files import Files
 from map_reduce.messages import PartItems, Split

@@ -57,16 +57,6 @@ def list_inputs(data: Any) -> Sequence[Any]:
     return (data,)
 
 
-def with_columns(data: Any, names: Sequence[str]) -> Any:
-    """Return the input in a form that has columns of these names, if it consists of paths."""
-    first = data[0] if isinstance(data, list | tuple) and data else data
-    if not (names and isinstance(first, str | os.PathLike | Files)):
-        return data
-    from map_reduce.client.inputs.kind_detection import as_table  # late: it reads files
-
-    return as_table(data, names)
-
-
 def pin_inputs(data: Any) -> list[StoredInput]:
     """Pin the inputs that are in the ring, and return them. The caller has to unpin them."""
     pinned = [part for part in list_inputs(data) if isinstance(part, StoredInput)]
