@@ -134,7 +134,7 @@ def test_on_the_command_line(
 
 def test_flags_belong_to_formats() -> None:
     given = {"header": "city, amount", "skip_lines": 2, "escape": "\\", "quotes": None}
-    assert files_from_flags("csv", ["a"], "utf-8", given) == Csv(
+    assert files_from_flags("csv", ["a"], None, given) == Csv(
         "a", header=["city", "amount"], skip_lines=2, escape="\\"
     )
     with pytest.raises(ConfigError, match="--skip-lines is not for --input-format jsonl"):
