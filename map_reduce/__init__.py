@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from map_reduce.counters import counter, origin
     from map_reduce.files import (
         Csv,
+        Excel,
         Files,
         JsonArray,
         JsonLines,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Cache",
     "Csv",
+    "Excel",
     "Files",
     "Job",
     "JobHandle",

@@ -24,8 +24,10 @@ from map_reduce.client.inputs.describe import (
     recognise_inputs,
 )
 from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.inputs.named_columns import with_columns
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
+from map_reduce.maps import column_names
 from map_reduce.messages import JobStatus
 from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyModule
@@ -61,6 +63,7 @@ def start_job(
 ) -> JobHandle:
     """Submit a job over ``data``. The handle keeps ``keeper`` alive."""
     began_s = time.monotonic()
+    data = with_columns(data, column_names(job.map))
     with contextlib.ExitStack() as undo:
         pinned = pin_inputs(data)
         for part in pinned:
@@ -124,6 +127,7 @@ def estimate_job(
     access: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
+    data = with_columns(data, column_names(job.map))
     with contextlib.ExitStack() as cleanup:
         for part in pin_inputs(data):
             cleanup.callback(part.let_go)

@@ -90,6 +90,8 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     has_given_names: bool = False  # of CSV: ``columns`` are the user's
     any_spelling: bool = False  # of CSV: ``row[name]`` also finds other spellings of a name
     decimal: str = ""  # of CSV: the decimal mark that the user has named
+    part: str = ""  # the key of a JSON array; the name of a sheet, or "/" and its position
+    members: str = ""  # a pattern for the files to read in archives
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):

@@ -24,8 +24,10 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.calls import is_async
+from map_reduce.client.inputs.named_columns import with_columns
 from map_reduce.counters import counting
 from map_reduce.job import Job, MapFunction, ReduceFunction
+from map_reduce.maps import column_names
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
@@ -107,6 +109,7 @@ class _SimulatedJob:
         data: Any,
         job: Job,
     ) -> None:
+        data = with_columns(data, column_names(job.map))
         job = replace(job, map=recognise_map(data, job.map))
         records = list(read_records(data, keep=True))
         self._records = copy_records(records)

@@ -36,7 +36,9 @@ PLACES = 8
 
 PLACE_BYTES = 1 << 13
 
-_SAMPLED_KINDS = ("", "csv", "json")
+_NAMED_KINDS = ("csv", "workbook")
+
+_SAMPLED_KINDS = ("", "json", "array", *_NAMED_KINDS)
 
 
 class _FileSample(NamedTuple):
@@ -55,7 +57,7 @@ def recognise(
         sample
         for source in sources
         if isinstance(source, FileInput)
-        and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else ("csv",))
+        and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else _NAMED_KINDS)
         for sample in _sample_files(source, with_records=needs_mark)
     ]
     findings: dict[str, str] = {}  # each with the first file that has it
@@ -94,7 +96,8 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
         return
     pieces = [first] if places else []
     ends, after = line_ends(first.format), first.start + len(first.data)
-    if places and not (first.packed or path in files.stored) and after < whole.end:
+    is_converted = first.packed or first.format.rows.kind == "items"
+    if places and not (is_converted or path in files.stored) and after < whole.end:
         starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
         with open_file(path) as file:
             for start in sorted({max(after - 4, start, 0) // 4 * 4 for start in starts}):
@@ -130,7 +133,7 @@ def _find_other_spelling(samples: list[_FileSample]) -> str:
 
 
 def _with_any_spelling(source: AnyInput) -> AnyInput:
-    if not (isinstance(source, FileInput) and source.format.rows.kind == "csv"):
+    if not (isinstance(source, FileInput) and source.format.rows.kind in _NAMED_KINDS):
         return source
     format = replace(source.format, rows=replace(source.format.rows, any_spelling=True))
     stored = {path: replace(text, format=format) for path, text in source.stored.items()}
