@@ -1,0 +1,314 @@
+"""Turns Python expressions and lambdas of the command line into functions.
+
+They are pickled as their text, and compiled again in each worker. So the cache knows them by their
+text, too.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import importlib
+import math
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from map_reduce.counters import origin
+from map_reduce.errors import FunctionError, did_you_mean, shown
+
+MODULES = (
+    *("base64", "collections", "csv", "datetime", "decimal", "functools", "hashlib", "html"),
+    *("ipaddress", "itertools", "json", "math", "operator", "os", "pathlib", "random", "re"),
+    *("shlex", "statistics", "string", "time", "unicodedata", "urllib"),
+)
+"""The modules that need no import."""
+
+RECORD_NAMES = {
+    "line": "_as_line(_record)",
+    "row": "_as_row(_record)",
+    "f": "_split(_record, _separator)",
+    "NF": "len(_split(_record, _separator))",
+    "FNR": "_origin().number + 1",
+    "FILENAME": "_origin().file",
+}
+"""The names that an expression has for a record, each with the code that gives its value."""
+
+_SUBMODULES = {"urllib": ("parse", "request")}
+_LAMBDA = re.compile(r"\s*lambda\b[^.]")
+_AWK_SYNTAX = (
+    (r"\$0", "line"),
+    (r"\$NF\b", "f[-1]"),
+    (r"\$(\d+)", r"f[\1]"),
+    (r"\$([^\W\d]\w*)", r'row["\1"]'),
+    (r"\s*&&\s*", " and "),
+    (r"\s*\|\|\s*", " or "),
+    (r"(?<![=!<>:])=(?!=)", "=="),
+)
+
+
+class Inline:
+    """A function that was written on the command line.
+
+    Attributes:
+        tree: the syntax of the expression, or of the lambda's body.
+        parameters: the names of its arguments; none for an expression of a record.
+        names: the names that it uses but does not define.
+    """
+
+    def __init__(self, text: str, flag: str, parameters: tuple[str, ...], separator: str | None):
+        self._arguments = (text, flag, parameters, separator)
+        self.__name__ = self.__qualname__ = text
+        whole = self.tree = _parse(text, flag)
+        self.names = _free_names(whole)
+        self.parameters = parameters
+        if isinstance(whole, ast.Lambda):
+            self.tree, given = whole.body, ()
+            self.parameters = tuple(argument.arg for argument in whole.args.args)
+            source = ast.unparse(whole)
+        elif given := parameters:
+            source = f"lambda {', '.join(parameters)}: ({ast.unparse(whole)})"
+        else:
+            given = tuple(sorted(self.names & RECORD_NAMES.keys()))
+            body = ast.unparse(_FieldsAsNumbers().visit(_parse(text, flag)))
+            values = ", ".join(RECORD_NAMES[name] for name in given)
+            source = f"lambda _record: (lambda {', '.join(given)}: ({body}))({values})"
+        scope = {**_HELPERS, "_separator": separator, **_import_modules(self.names)}
+        if unknown := self.names - {*given, *scope, *vars(builtins)}:
+            known = self.parameters or tuple(RECORD_NAMES)
+            raise _unknown_name_error(text, flag, min(unknown), known)
+        self._function: Callable[..., Any] = eval(compile(source, f"<--{flag}>", "eval"), scope)
+
+    def __call__(self, *arguments: Any) -> Any:
+        return self._function(*arguments)
+
+    def __reduce__(self) -> Any:
+        return Inline, self._arguments
+
+    def __repr__(self) -> str:
+        return self.__name__
+
+    @property
+    def names_columns(self) -> bool:
+        """Whether it needs the rows of a table, as ``row["city"]`` does."""
+        if not self.parameters:
+            return "row" in self.names
+        record = self.parameters[-1]
+        return record == "row" or any(
+            isinstance(_subscript_of(node, record), str) for node in ast.walk(self.tree)
+        )
+
+    def name_results(self) -> tuple[str, ...]:
+        """Return a name for each cell of its result, such as ``city`` for ``row["city"]``."""
+        tree = self.tree
+        if isinstance(tree, ast.ListComp | ast.GeneratorExp):
+            tree = tree.elt
+        elif isinstance(tree, ast.List) and tree.elts:
+            tree = tree.elts[0]
+        return _name_cells(tree)
+
+
+def is_lambda(text: str) -> bool:
+    """Return whether a text is meant as a lambda, even if it has a mistake."""
+    return bool(_LAMBDA.match(text))
+
+
+def uses_names(text: str, names: Mapping[str, str] | tuple[str, ...]) -> bool:
+    """Return whether a text is meant as an expression of these names, even with a mistake."""
+    try:
+        return not _free_names(ast.parse(text.strip(), mode="eval")).isdisjoint(names)
+    except (SyntaxError, ValueError):
+        return "$" in text or not set(re.findall(r"\w+", text)).isdisjoint(names)
+
+
+def num(value: Any) -> Any:
+    """Return the number in a text, and other values as they are. An empty field is NaN."""
+    if not isinstance(value, str):
+        return math.nan if value is None else value
+    try:
+        return int(value)
+    except ValueError:
+        try:
+            return float(value.strip() or "nan")
+        except ValueError:
+            raise ValueError(f"{shown(value)} is not a number") from None
+
+
+def num_or_text(value: Any) -> Any:
+    """Return the number in a text, or the text if it has none."""
+    try:
+        return num(value)
+    except ValueError:
+        return value
+
+
+class _NumberedFields(list[Any]):
+    """Fields that are counted as in awk: 0 is the whole record, and a missing one is empty."""
+
+    __slots__ = ("record",)
+    record: Any
+
+    def __getitem__(self, at: Any) -> Any:
+        if type(at) is slice:
+            start, stop = (end - 1 if end and end > 0 else end for end in (at.start, at.stop))
+            return list.__getitem__(self, slice(start, stop, at.step))
+        if not at:
+            return self.record
+        try:
+            return list.__getitem__(self, at - 1 if at > 0 else at)
+        except IndexError:
+            return ""
+
+
+def _split(record: Any, separator: str | None) -> _NumberedFields:
+    if isinstance(record, str):
+        fields = _NumberedFields(record.split(separator) if record else ())
+    else:
+        fields = _NumberedFields(record.values() if isinstance(record, Mapping) else record)
+    fields.record = record
+    return fields
+
+
+def _as_line(record: Any) -> Any:
+    if not isinstance(record, str | bytes):
+        raise TypeError("the records are rows, and not lines: write row in place of line")
+    return record
+
+
+def _as_row(record: Any) -> Any:
+    if isinstance(record, str):
+        raise TypeError(
+            "the records are lines, which have no columns: write line or f[1] in place of row, or "
+            "add --input-format csv or --input-format jsonl"
+        )
+    return record
+
+
+_HELPERS = {
+    "num": num,
+    "_num_or_text": num_or_text,
+    "_split": _split,
+    "_as_line": _as_line,
+    "_as_row": _as_row,
+    "_origin": origin,
+}
+
+
+class _FieldsAsNumbers(ast.NodeTransformer):
+    """Makes a field a number if it is compared with one, or calculated with.
+
+    Python would find ``f[9] == 500`` false for every line, and repeat the text for ``f[9] * 2``.
+    """
+
+    def visit_Compare(self, node: ast.Compare) -> ast.AST:
+        self.generic_visit(node)
+        operands = [node.left, *node.comparators]
+        if any(map(_is_number, operands)):
+            is_ordered = any(isinstance(op, ast.Lt | ast.LtE | ast.Gt | ast.GtE) for op in node.ops)
+            convert = "num" if is_ordered else "_num_or_text"
+            if not (isinstance(node.ops[0], ast.In | ast.NotIn) and _is_number(node.left)):
+                node.left, *node.comparators = (_converted(part, convert) for part in operands)
+        return node
+
+    def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
+        self.generic_visit(node)
+        if _is_number(node):
+            node.left, node.right = _converted(node.left, "num"), _converted(node.right, "num")
+        return node
+
+    def visit_UnaryOp(self, node: ast.UnaryOp) -> ast.AST:
+        self.generic_visit(node)
+        if isinstance(node.op, ast.USub | ast.UAdd):
+            node.operand = _converted(node.operand, "num")
+        return node
+
+
+def _is_number(node: ast.expr) -> bool:
+    """Return whether the syntax shows that this is a number, or a collection of numbers."""
+    if isinstance(node, ast.Constant):
+        return type(node.value) in (int, float)
+    if isinstance(node, ast.UnaryOp):
+        return isinstance(node.op, ast.USub | ast.UAdd)
+    if isinstance(node, ast.Tuple | ast.List | ast.Set):
+        return bool(node.elts) and all(map(_is_number, node.elts))
+    if isinstance(node, ast.Call):
+        return ast.unparse(node.func) in ("num", "int", "float", "len", "round", "abs", "range")
+    if isinstance(node, ast.BinOp):
+        sides = (node.left, node.right)
+        if isinstance(node.op, ast.Add):
+            return any(map(_is_number, sides))
+        return all(_is_number(side) or _is_field(side) for side in sides)
+    return isinstance(node, ast.Name) and node.id in ("NF", "FNR")
+
+
+def _is_field(node: ast.expr) -> bool:
+    return (
+        isinstance(node, ast.Subscript)
+        and ast.unparse(node.value) in ("f", "row")
+        and not isinstance(node.slice, ast.Slice)
+    )
+
+
+def _converted(node: ast.expr, function: str) -> ast.expr:
+    return ast.Call(ast.Name(function, ast.Load()), [node], []) if _is_field(node) else node
+
+
+def _subscript_of(node: ast.AST, name: str) -> Any:
+    """Return the constant in ``name[constant]``; None for other syntax."""
+    if isinstance(node, ast.Subscript) and ast.unparse(node.value) == name:
+        return node.slice.value if isinstance(node.slice, ast.Constant) else None
+    return None
+
+
+def _name_cells(node: ast.expr) -> tuple[str, ...]:
+    if isinstance(node, ast.Tuple):
+        return tuple(name for part in node.elts for name in _name_cells(part))
+    if (column := _subscript_of(node, "row")) is not None:
+        return (str(column),)
+    field = _subscript_of(node, "f")
+    return (ast.unparse(node) if field is None else f"f{field}",)
+
+
+def _parse(text: str, flag: str) -> ast.expr:
+    try:
+        return ast.parse(text.strip(), mode="eval").body
+    except (SyntaxError, ValueError) as error:
+        problem = f"--{flag} {text!r}: this is not a Python expression: {error.args[0]}"
+    parts = re.split(r"""("[^"]*"|'[^']*')""", text.strip())
+    for pattern, replacement in _AWK_SYNTAX:
+        parts[::2] = (re.sub(pattern, replacement, part) for part in parts[::2])
+    try:
+        ast.parse(corrected := "".join(parts), mode="eval")
+    except (SyntaxError, ValueError):
+        raise FunctionError(problem) from None
+    raise FunctionError(f"{problem}; write {_for_shell(flag, corrected)}")
+
+
+def _for_shell(flag: str, text: str) -> str:
+    import shlex  # late: only for a message
+
+    return f"--{flag} {shlex.quote(text)}"
+
+
+def _free_names(tree: ast.AST) -> set[str]:
+    nodes = list(ast.walk(tree))
+    names = [node for node in nodes if isinstance(node, ast.Name)]
+    bound = {node.arg for node in nodes if isinstance(node, ast.arg)}
+    bound |= {name.id for name in names if isinstance(name.ctx, ast.Store)}
+    used = {name.id for name in names}
+    return used - bound
+
+
+def _import_modules(names: set[str]) -> dict[str, Any]:
+    for name in names & _SUBMODULES.keys():
+        for submodule in _SUBMODULES[name]:
+            importlib.import_module(f"{name}.{submodule}")
+    return {name: importlib.import_module(name) for name in names.intersection(MODULES)}
+
+
+def _unknown_name_error(text: str, flag: str, name: str, known: tuple[str, ...]) -> FunctionError:
+    problem = f"--{flag} {text!r}: {name!r} is not defined{did_you_mean(name, known + MODULES)}"
+    problem += f"; it can use {', '.join(known)}, and modules such as re, math and json"
+    if "row" in known:
+        problem += f'. For a column write row["{name}"], and for a text "{name}"'
+    return FunctionError(problem)

@@ -1,0 +1,131 @@
+"""The functions that ``map-reduce run`` puts between those of the user. They run in workers."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from map_reduce.cli.expressions import num, num_or_text
+from map_reduce.counters import origin
+
+NO_KEY = ()
+"""The key of a total: it has no columns."""
+
+
+@dataclass(frozen=True)
+class WithRecordKey:
+    """Calls ``map(key, record)`` with the key that a job would give it."""
+
+    function: Callable[[Any, Any], Any]
+    key_is_path: bool
+
+    def __call__(self, record: Any) -> Any:
+        place = origin()
+        return self.function(place.file if self.key_is_path else place.number, record)
+
+
+class AwaitedWithRecordKey(WithRecordKey):
+    """The same for an ``async def`` function."""
+
+    async def __call__(self, record: Any) -> Any:
+        result = super().__call__(record)
+        return [pair async for pair in result] if inspect.isasyncgen(result) else await result
+
+
+@dataclass(frozen=True)
+class ItemsOf:
+    """Gives the items of an expression: none for None, and several for a list or an iterator."""
+
+    function: Callable[[Any], Any]
+
+    @property
+    def name(self) -> str:
+        """The name of the step in messages."""
+        return repr(self.function)
+
+    def __call__(self, record: Any) -> Any:
+        result = self.function(record)
+        if result is None:
+            return []
+        return result if isinstance(result, list | Iterator) else [result]
+
+
+@dataclass(frozen=True)
+class KeyAndValue:
+    """Gives the pair of ``--key`` and ``--value``, which are both functions of the record."""
+
+    key: Callable[[Any], Any]
+    value: Callable[[Any], Any] | None
+
+    def __call__(self, record: Any) -> list[tuple[Any, Any]]:
+        values = [1] if self.value is None else self.value(record)
+        return [(key, value) for key in self.key(record) for value in values]
+
+
+@dataclass(frozen=True)
+class HalfOfPairs:
+    """Gives the keys (0) or the values (1) of a ready-made map function's pairs."""
+
+    function: Callable[[Any, Any], Any]
+    half: int
+
+    def __call__(self, record: Any) -> list[Any]:
+        return [pair[self.half] for pair in self.function(None, record)]
+
+
+def counted_pair(item: Any) -> tuple[Any, Any]:
+    """Return an item as a pair. A single value is a key."""
+    return _split_tuple(item) if isinstance(item, tuple) and len(item) > 1 else (item, 1)
+
+
+def summed_pair(item: Any) -> tuple[Any, Any]:
+    """Return an item as a pair. A single value belongs to the total."""
+    return _split_tuple(item) if isinstance(item, tuple) and len(item) > 1 else (NO_KEY, item)
+
+
+def _split_tuple(item: tuple[Any, ...]) -> tuple[Any, Any]:
+    return (item[0] if len(item) == 2 else item[:-1]), item[-1]
+
+
+def in_total(value: Any) -> tuple[Any, Any]:
+    """Return the pair that adds a value to the total."""
+    return NO_KEY, value
+
+
+def counted_in_total(record: Any) -> tuple[Any, int]:
+    """Return the pair that counts a record."""
+    return NO_KEY, 1
+
+
+def without_key(pair: Any) -> tuple[Any, Any]:
+    """Return the pair that adds this pair's value to the total."""
+    _, value = pair
+    return NO_KEY, value
+
+
+def key_of(pair: Any) -> Any:
+    """Return the key of a pair."""
+    return pair[0]
+
+
+def value_of(pair: Any) -> Any:
+    """Return the value of a pair."""
+    return pair[1]
+
+
+def with_number(pair: Any) -> list[tuple[Any, Any]]:
+    """Give the pair with its value as a number, or nothing if the value is missing."""
+    return [] if _is_missing(pair[1]) else [(pair[0], num(pair[1]))]
+
+
+def with_number_or_text(pair: Any) -> list[tuple[Any, Any]]:
+    """Do as :func:`with_number`, but keep a text that is no number."""
+    return [] if _is_missing(pair[1]) else [(pair[0], num_or_text(pair[1]))]
+
+
+def _is_missing(value: Any) -> bool:
+    if isinstance(value, str):
+        return not value.strip()
+    return value is None or (type(value) is float and value != value)

@@ -1,0 +1,158 @@
+"""Divides results into named columns, and writes them as an aligned table, TSV or CSV."""
+
+from __future__ import annotations
+
+import pickle
+import re
+import tempfile
+import unicodedata
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from numbers import Number
+from typing import Any
+
+from map_reduce.writers.item_columns import fields_of
+from map_reduce.writers.values import json_encoder
+
+ROWS_AT_A_TIME = 1 << 12
+MEMORY_BYTES_MAX = 1 << 24
+PADDING_MAX = 60
+"""A longer cell does not widen its column."""
+
+_TSV_ESCAPES = str.maketrans({"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"})
+_NEEDS_QUOTES = re.compile(r'[",\r\n]')
+_NUMBER = re.compile(r"([-+]?\d+(\.\d*)?(e[-+]?\d+)?|nan|-?inf)?")
+_encode_json = json_encoder(repr)
+
+
+@dataclass(frozen=True)
+class Layout:
+    """What the command line says about the columns of the results.
+
+    Attributes:
+        names: of the key's columns, or of all columns if the results are not pairs.
+        value_names: of the value's columns; None if the results are not pairs.
+        is_flat: whether each column is a field of its own in a pipe too.
+    """
+
+    names: tuple[str, ...] = ()
+    value_names: tuple[str, ...] | None = ("value",)
+    is_flat: bool = False
+
+    def to_row(self, item: Any) -> dict[str, Any]:
+        """Return the cells of a result by the names of their columns."""
+        if self.value_names is None:
+            return _unique(_name_cells(item, self.names, "column"))
+        key, value = item
+        cells = _name_cells(key, self.names, "key")
+        return _unique(cells + _name_cells(value, self.value_names, self.value_names[0]))
+
+    def header(self) -> list[str]:
+        """Return the names of the columns if there are no results."""
+        return [*_unique([(name, None) for name in (*self.names, *(self.value_names or ()))])]
+
+
+def _name_cells(value: Any, names: Sequence[str], default: str) -> list[tuple[str, Any]]:
+    if (fields := fields_of(value)) is not None:
+        return [(str(name), cell) for name, cell in fields.items()]
+    cells = _flatten(value)
+    if len(cells) != len(names):
+        names = [default] if len(cells) == 1 else [f"{default}_{at}" for at in range(len(cells))]
+    return list(zip(names, cells, strict=True))
+
+
+def _flatten(value: Any) -> list[Any]:
+    if isinstance(value, tuple):
+        return [cell for part in value for cell in _flatten(part)]
+    return [value]
+
+
+def _unique(cells: list[tuple[str, Any]]) -> dict[str, Any]:
+    row: dict[str, Any] = {}
+    for name, cell in cells:
+        while name in row:
+            name += "_"
+        row[name] = cell
+    return row
+
+
+def cell_text(cell: Any) -> str:
+    """Return a cell as text: nothing for None, and JSON for a list or a dict."""
+    if isinstance(cell, list | dict):
+        try:
+            return _encode_json(cell)
+        except ValueError:  # for example, it contains NaN
+            return str(cell)
+    return "" if cell is None else str(cell)
+
+
+def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[str]:
+    """Yield the header and a line for each item, in the style "table", "tsv" or "csv".
+
+    The last item can add a column, or widen one. So the rows wait in a temporary file.
+    """
+    to_text = _readable_text if style == "table" else cell_text
+    rows = ({name: to_text(cell) for name, cell in layout.to_row(item).items()} for item in items)
+    columns: dict[str, _TableColumn] = {}
+    with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as waiting:
+        while batch := list(islice(rows, ROWS_AT_A_TIME)):
+            pickle.dump(batch, waiting)
+            for name in dict.fromkeys(name for row in batch for name in row):
+                column = columns.setdefault(name, _TableColumn(name))
+                if style == "table":
+                    column.fit([row.get(name, "") for row in batch])
+        columns = columns or {name: _TableColumn(name) for name in layout.header()}
+        if columns:
+            names = [*map(to_text, columns)]
+            yield _join(names, columns.values(), style)
+        end = waiting.tell()
+        waiting.seek(0)
+        while waiting.tell() < end:
+            for row in pickle.load(waiting):
+                yield _join([row.get(name, "") for name in columns], columns.values(), style)
+
+
+class _TableColumn:
+    """The width and alignment of a column on a terminal."""
+
+    def __init__(self, name: str) -> None:
+        self._width = _width(name)
+        self._has_numbers = True
+
+    def fit(self, texts: list[str]) -> None:
+        self._width = max(self._width, min(PADDING_MAX, max(map(_width, texts))))
+        self._has_numbers = self._has_numbers and all(map(_NUMBER.fullmatch, texts))
+
+    def pad(self, text: str) -> str:
+        padding = " " * (self._width - _width(text))
+        return padding + text if self._has_numbers else text + padding
+
+
+def _join(texts: list[str], columns: Iterable[_TableColumn], style: str) -> str:
+    if style == "tsv":
+        return "\t".join(text.translate(_TSV_ESCAPES) for text in texts)
+    if style == "csv":
+        return ",".join(map(_quoted, texts)) or '""'
+    return "  ".join(map(_TableColumn.pad, columns, texts)).rstrip()
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
+
+
+def _readable_text(cell: Any) -> str:
+    """Return a cell for people: a float is rounded, and control characters are escaped."""
+    if isinstance(cell, float):
+        return str(round(cell, 4)) if abs(cell) >= 1 else f"{cell:.4g}"
+    text = cell_text(cell)
+    if isinstance(cell, Number) or text.isprintable():
+        return text
+    return "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in text)
+
+
+def _width(text: str) -> int:
+    if text.isascii():
+        return len(text)
+    wide = sum(unicodedata.east_asian_width(sign) in "WF" for sign in text)
+    return len(text) + wide - sum(unicodedata.combining(sign) > 0 for sign in text)
