@@ -9,6 +9,7 @@ Each is a function ``map(key, value)``. You can call it directly to see what a j
     words, lower_words       each word of a line
     lines                    each line, or item, unchanged
     matches("error")         each line in which a regular expression matches
+    groups("(.+)=(.+)")      groups of a regular expression, as key and value
     fields(7), fields("city")
                              a field of each line; a column of CSV, or a key of JSON
 
@@ -28,7 +29,7 @@ from typing import Any
 
 from map_reduce.errors import FunctionError, did_you_mean, shown
 
-__all__ = ["fields", "lines", "lower_words", "matches", "words"]
+__all__ = ["fields", "groups", "lines", "lower_words", "matches", "words"]
 
 MappedPairs = list[tuple[Any, Any]]
 CountedTexts = list[tuple[str, int]]
@@ -70,6 +71,29 @@ def matches(pattern: str | re.Pattern[str]) -> Callable[[Any, str], CountedTexts
         FunctionError: the pattern is no regular expression; the message says where it is wrong.
     """
     return Matches(pattern)
+
+
+def groups(
+    pattern: str | re.Pattern[str],
+    key: Field | Sequence[Field] | None = None,
+    *,
+    value: Field | None = None,
+    number: Field | None = None,
+) -> Groups:
+    """Return a map function that gives a pair for each match of a pattern in a line.
+
+    By default a single group is the key, with the value 1. Of several groups, the last is the value
+    and the others are the key. Without groups, the key is the whole match.
+
+    Args:
+        pattern: as for :func:`re.finditer`. Lines without a match are left out.
+        key: the number or name of the group that is the key, or a list of several.
+        value, number: the group that is the value, as for :func:`fields`.
+
+    Raises:
+        FunctionError: the pattern is no regular expression, or it has no such group.
+    """
+    return Groups(pattern, key, value, number)
 
 
 def fields(
@@ -127,22 +151,70 @@ class Matches(_ConfiguredMap):
     """
 
     def __init__(self, pattern: str | re.Pattern[str]) -> None:
-        text = pattern.pattern if isinstance(pattern, re.Pattern) else pattern
-        if not isinstance(text, str):
-            raise FunctionError(f"maps.matches({shown(pattern)}): the pattern must be a string")
-        try:
-            self.pattern = re.compile(pattern)
-        except (re.error, RecursionError, OverflowError) as error:
-            raise FunctionError(
-                f"maps.matches({shown(pattern)}): this is not a regular expression: {error}. To "
-                f"search for this exact text, pass re.escape({shown(pattern)})"
-            ) from None
-        super().__init__(f"matches({shown(text)})", pattern)
+        self.pattern = _compile_pattern("matches", pattern)
+        super().__init__(f"matches({shown(self.pattern.pattern)})", pattern)
 
     def __call__(self, key: Any, line: str) -> MappedPairs:
         if not isinstance(line, str):
             raise _not_text_error("matches", line)
         return [(line, 1)] if self.pattern.search(line) else []
+
+
+class Groups(_ConfiguredMap):
+    """The map function that :func:`groups` returns.
+
+    Attributes:
+        pattern: the compiled pattern.
+        fields: the groups that make the key.
+        value: the group for the value; None: the value is 1.
+    """
+
+    def __init__(
+        self,
+        pattern: str | re.Pattern[str],
+        key: Field | Sequence[Field] | None,
+        value: Field | None,
+        number: Field | None,
+    ) -> None:
+        self.pattern = _compile_pattern("groups", pattern)
+        super().__init__(f"groups({shown(self.pattern.pattern)})", pattern, key, value, number)
+        if value is not None and number is not None:
+            raise FunctionError(f"{self!r}: pass value or number, not both")
+        self.value = value if number is None else number
+        self._is_number = number is not None
+        count, names = self.pattern.groups, self.pattern.groupindex
+        if key is None:
+            if self.value is None and count > 1:
+                self.value = count
+            taken = names.get(self.value) if isinstance(self.value, str) else self.value
+            key = [group for group in range(1, count + 1) if group != taken] or 0
+        self.fields: tuple[Any, ...] = tuple(key) if isinstance(key, list | tuple) else (key,)
+        for group in (*self.fields, self.value or 0):
+            if group not in (*range(count + 1), *names):
+                raise FunctionError(f"{self!r}: the pattern has no group {shown(group)}")
+
+    def __call__(self, key: Any, line: str) -> MappedPairs:
+        if not isinstance(line, str):
+            raise _not_text_error("groups", line)
+        matched = self.pattern.finditer(line)
+        if self.value is None:
+            return [(match.group(*self.fields), 1) for match in matched]
+        pairs = [(match.group(*self.fields), match[self.value]) for match in matched]
+        if self._is_number:
+            return [(found, _parse_number(text)) for found, text in pairs if text]
+        return pairs
+
+
+def _compile_pattern(name: str, pattern: str | re.Pattern[str]) -> re.Pattern[str]:
+    if not isinstance(pattern.pattern if isinstance(pattern, re.Pattern) else pattern, str):
+        raise FunctionError(f"maps.{name}({shown(pattern)}): the pattern must be a string")
+    try:
+        return re.compile(pattern)
+    except (re.error, RecursionError, OverflowError) as error:
+        raise FunctionError(
+            f"maps.{name}({shown(pattern)}): this is not a regular expression: {error}. To "
+            f"search for this exact text, pass re.escape({shown(pattern)})"
+        ) from None
 
 
 class Fields(_ConfiguredMap):

@@ -34,8 +34,11 @@ RECORD_NAMES = {
 }
 """The names that an expression has for a record, each with the code that gives its value."""
 
+MISSING = ("", "-")
+"""What tables and logs have in place of a number."""
+
 _SUBMODULES = {"urllib": ("parse", "request")}
-_LAMBDA = re.compile(r"\s*lambda\b[^.]")
+_LAMBDA = re.compile(r"\s*lambda[\s:*]")
 _AWK_SYNTAX = (
     (r"\$0", "line"),
     (r"\$NF\b", "f[-1]"),
@@ -122,14 +125,16 @@ def uses_names(text: str, names: Mapping[str, str] | tuple[str, ...]) -> bool:
 
 
 def num(value: Any) -> Any:
-    """Return the number in a text, and other values as they are. An empty field is NaN."""
+    """Return the number in a text, and other values as they are. A missing one is NaN."""
     if not isinstance(value, str):
         return math.nan if value is None else value
+    if value.strip() in MISSING:
+        return math.nan
     try:
         return int(value)
     except ValueError:
         try:
-            return float(value.strip() or "nan")
+            return float(value)
         except ValueError:
             raise ValueError(f"{shown(value)} is not a number") from None
 
@@ -295,8 +300,7 @@ def _free_names(tree: ast.AST) -> set[str]:
     names = [node for node in nodes if isinstance(node, ast.Name)]
     bound = {node.arg for node in nodes if isinstance(node, ast.arg)}
     bound |= {name.id for name in names if isinstance(name.ctx, ast.Store)}
-    used = {name.id for name in names}
-    return used - bound
+    return {name.id for name in names} - bound
 
 
 def _import_modules(names: set[str]) -> dict[str, Any]:

@@ -20,13 +20,8 @@ class Parser(argparse.ArgumentParser):
     """A parser that suggests the right command or flag after a typing error."""
 
     def __init__(self, **details: Any) -> None:
-        self._flags: list[str] = []
         self._commands: Mapping[str, Parser] | None = None
         super().__init__(**details)
-
-    def add_argument(self, *names: Any, **details: Any) -> argparse.Action:
-        self._flags += [name for name in names if name.startswith("--")]
-        return super().add_argument(*names, **details)
 
     def add_subparsers(self, **details: Any) -> Any:
         added = super().add_subparsers(**details)
@@ -39,13 +34,14 @@ class Parser(argparse.ArgumentParser):
     def check(self, arguments: Sequence[str]) -> None:
         """Exit with a hint if a command or flag looks like a known one; argparse reports all other
         errors."""
+        flags = [name for name in self._option_string_actions if name.startswith("--")]
         for at, word in enumerate(arguments):
             flag = word.partition("=")[0]
             if word == "--":
                 return
             if flag.startswith("--"):
-                known = any(flag_known.startswith(flag) for flag_known in self._flags)
-                if not known and (hint := did_you_mean(flag, self._flags)):
+                known = any(flag_known.startswith(flag) for flag_known in flags)
+                if not known and (hint := did_you_mean(flag, flags)):
                     self.error(f"there is no flag {flag!r}{hint}")
             elif self._commands is not None and not word.startswith("-"):
                 if word in self._commands:
@@ -55,7 +51,7 @@ class Parser(argparse.ArgumentParser):
                 return
 
 
-def add_output_flags(command: argparse.ArgumentParser) -> None:
+def add_output_flags(command: argparse._ActionsContainer) -> None:
     """Add the flags that say how results are printed or saved."""
     add = command.add_argument
     add(
@@ -71,7 +67,12 @@ def add_output_flags(command: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="save all records that were left out, with their errors, as JSON Lines",
     )
+    add = command.add_mutually_exclusive_group().add_argument
+    add("--table", action="store_true", help="print an aligned table (default on a terminal)")
+    add("--tsv", action="store_true", help="print TSV with a header")
+    add("--csv", action="store_true", help="print CSV with a header")
     add("--json", action="store_true", help="print one [key, value] on each line")
+    add = command.add_argument
     add(
         "--output",
         action=StoreOnce,
@@ -100,7 +101,7 @@ def add_job_argument(command: argparse.ArgumentParser) -> None:
     add_cluster_flags(command)
 
 
-def add_cluster_flags(command: argparse.ArgumentParser, whose: str = "client") -> None:
+def add_cluster_flags(command: argparse._ActionsContainer, whose: str = "client") -> None:
     """Add the flags that name a cluster and the credentials for it."""
     command.add_argument(
         "--address",
@@ -110,7 +111,7 @@ def add_cluster_flags(command: argparse.ArgumentParser, whose: str = "client") -
     add_certs_flag(command, whose)
 
 
-def add_certs_flag(command: argparse.ArgumentParser, whose: str) -> None:
+def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
     """Add the flag that names the folder with the certificates of a node or client."""
     command.add_argument(
         "--certs",

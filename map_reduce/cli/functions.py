@@ -6,6 +6,7 @@ import ast
 import builtins
 import importlib
 import importlib.util
+import os
 import re
 import sys
 from collections.abc import Callable, Mapping
@@ -14,10 +15,14 @@ from types import ModuleType
 from typing import Any
 
 from map_reduce import maps, reducers
+from map_reduce.cli.expressions import RECORD_NAMES, Inline, is_lambda, uses_names
 from map_reduce.errors import FunctionError, did_you_mean
 
 READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
-    "map": (maps, ("words", "lower_words", "lines", "fields(7)", "matches('error')")),
+    "map": (
+        maps,
+        ("words", "lower_words", "lines", "fields(7)", "matches('error')", "groups('(.)=(.)')"),
+    ),
     "reduce": (
         reducers,
         (
@@ -26,7 +31,7 @@ READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
                 for name in reducers.__all__
                 if isinstance(getattr(reducers, name), reducers.Reducer)
             ),
-            *("top(3)", "bottom(3)", "quantile(0.95)"),
+            *("top(3)", "bottom(3)", "quantile(0.95)", "p95"),
         ),
     ),
     "by": (builtins, ("str",)),
@@ -34,20 +39,33 @@ READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
 """The module and names of the ready-made functions for each role."""
 
 CALL = re.compile(r"(\w+)\(.*\)", re.DOTALL)
-PATTERN = re.compile(r"""^(matches\(\s*(?:pattern\s*=\s*)?)(?=["'])""")
+PATTERN = re.compile(r"""^((?:matches|groups)\(\s*(?:pattern\s*=\s*)?)(?=["'])""")
+PERCENTILE = re.compile(r"p(100|\d\d?(?:\.\d+)?)")
+REFERENCE = re.compile(r"(?:.+\.py|[\w.-]+):[^:]+", re.DOTALL)
+
+PARAMETERS = {
+    "reduce": ("key", "values"),
+    "combine": ("key", "values"),
+    "sort-values": ("value",),
+    "by": ("key",),
+}
+"""The names that an expression has for the arguments, in the roles that get no record."""
 
 
-def load_functions(texts: Mapping[str, str]) -> dict[str, Callable[..., Any]]:
+def load_functions(
+    texts: Mapping[str, str], separator: str | None = None
+) -> dict[str, Callable[..., Any]]:
     """Return the functions of a job, by their roles: see :func:`load_function`.
 
     Raises:
         FunctionError: as there; or the name is a ready-made map function and also a function in a
             file that another role names, so it is ambiguous.
     """
-    functions = {role: load_function(text, role) for role, text in texts.items()}
+    functions = {role: load_function(text, role, separator) for role, text in texts.items()}
     name = texts.get("map", "")
-    for source in dict.fromkeys(text.rpartition(":")[0] for text in texts.values()):
-        if source and name.isidentifier() and hasattr(_module(source), name):
+    references = (part for text in texts.values() for part in split_reducers(text))
+    for source in (text.rpartition(":")[0] for text in references if REFERENCE.fullmatch(text)):
+        if name.isidentifier() and hasattr(_module(source), name):
             raise FunctionError(
                 f"--map {name!r}: write FILE.py:NAME or MODULE:NAME: {source}:{name} for the one "
                 f"in {source}, map_reduce.maps:{name} for the ready-made one"
@@ -55,24 +73,68 @@ def load_functions(texts: Mapping[str, str]) -> dict[str, Callable[..., Any]]:
     return functions
 
 
-def load_function(text: str, role: str) -> Callable[..., Any]:
-    """Return the function that ``jobs.py:count`` or ``package.module:count`` names. For map and
-    reduce it can also be a ready-made one, such as ``fields(7)``, ``sum`` or ``top(3)``.
+def load_function(text: str, role: str, separator: str | None = None) -> Callable[..., Any]:
+    """Return the function that ``jobs.py:count`` or ``package.module:count`` names, or that of an
+    expression or a lambda. For map and reduce it can also be a ready-made one, such as
+    ``fields(7)``, ``sum`` or ``top(3)``; for reduce also several, such as ``count,p95``.
+
+    Args:
+        separator: the text between the fields of a line.
 
     Raises:
         FunctionError: there is no such file, module or name, or loading it failed.
     """
-    if role in READY_MADE and (ready := _ready_made(text, role)) is not None:
+    if role == "reduce" and len(parts := split_reducers(text)) > 1:
+        return reducers.as_reducer({part: load_function(part, role) for part in parts})
+    if role in READY_MADE and (ready := _ready_made(text, role, separator)) is not None:
         return ready
-    source, colon, name = text.rpartition(":")
-    if not colon or not source or not name or CALL.fullmatch(text):
-        problem = f"--{role} {text!r}: write FILE.py:NAME or MODULE:NAME"
-        if role in READY_MADE:
-            names = READY_MADE[role][1]
-            problem += (
-                f", or use a ready-made function{did_you_mean(text, names)}: {', '.join(names)}"
-            )
-        raise FunctionError(problem)
+    if REFERENCE.fullmatch(text):
+        return _load_reference(text, role)
+    if is_lambda(text) or uses_names(text, PARAMETERS.get(role, RECORD_NAMES)):
+        return _load_inline(text, role, separator)
+    problem = f"--{role} {text!r}: write FILE.py:NAME or MODULE:NAME"
+    problem += f", an expression of {', '.join(PARAMETERS.get(role, ('line', 'f', 'row')))}"
+    if role in READY_MADE:
+        names = READY_MADE[role][1]
+        problem += f", or use a ready-made function{did_you_mean(text, names)}: {', '.join(names)}"
+    raise FunctionError(problem)
+
+
+def load_record_function(text: str, flag: str, separator: str | None) -> Callable[[Any], Any]:
+    """Return a function of one record: an expression, a lambda, or ``jobs.py:name``.
+
+    Raises as :func:`load_function`.
+    """
+    if REFERENCE.fullmatch(text):
+        return _load_reference(text, flag)
+    return _load_inline(text, flag, separator)
+
+
+def split_reducers(text: str) -> list[str]:
+    """Return the reducers in a text such as ``count,top(3)``."""
+    if is_lambda(text) or ("," in text and os.path.isfile(text.rpartition(":")[0])):
+        return [text]
+    parts, depth = [""], 0
+    for piece in re.findall(r"""'[^']*'|"[^"]*"|.""", text, re.DOTALL):
+        depth += (piece in "([{") - (piece in ")]}")
+        if piece == "," and not depth:
+            parts.append("")
+        else:
+            parts[-1] += piece
+    return [part.strip() for part in parts]
+
+
+def _load_inline(text: str, role: str, separator: str | None) -> Inline:
+    wanted = PARAMETERS.get(role, ("line",))
+    function = Inline(text, role, PARAMETERS.get(role, ()), separator)
+    allowed = (1, 2) if role == "map" else (len(wanted),)
+    if is_lambda(text) and len(function.parameters) not in allowed:
+        raise FunctionError(f"--{role} {text!r}: begin it with lambda {', '.join(wanted)}:")
+    return function
+
+
+def _load_reference(text: str, role: str) -> Callable[..., Any]:
+    source, _, name = text.rpartition(":")
     try:
         module = _module(source)
     except FunctionError:
@@ -101,7 +163,7 @@ def load_exception(text: str) -> type[BaseException]:
     module, _, name = text.rpartition(".")
     found: object
     if ":" in text or module:
-        found = load_function(text if ":" in text else f"{module}:{name}", "retry-on")
+        found = _load_reference(text if ":" in text else f"{module}:{name}", "retry-on")
     else:
         found = getattr(builtins, text, None)
     if not (isinstance(found, type) and issubclass(found, BaseException)):
@@ -112,9 +174,11 @@ def load_exception(text: str) -> type[BaseException]:
     return found
 
 
-def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
+def _ready_made(text: str, role: str, separator: str | None) -> Callable[..., Any] | None:
     """Return the ready-made function; None if there is none for this name and these arguments."""
     module, names = READY_MADE[role]
+    if role == "reduce" and (percentile := PERCENTILE.fullmatch(text)):
+        return reducers.quantile(float(f"{percentile[1]}e-2"))
     if text in names and text.isidentifier():
         return getattr(module, text)  # type: ignore[no-any-return]
     call = CALL.fullmatch(text)
@@ -133,6 +197,8 @@ def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
             f"{example}, and put the whole argument into the other kind of quotes for the shell; "
             "for your own function write FILE.py:NAME or MODULE:NAME"
         ) from None
+    if call[1] == "fields" and separator is not None and len(arguments) < 2:
+        keywords.setdefault("separator", separator)
     try:
         return getattr(module, call[1])(*arguments, **keywords)  # type: ignore[no-any-return]
     except TypeError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -13,11 +14,13 @@ from typing import Any
 from map_reduce._version import PYTHON
 from map_reduce.cli.functions import load_function
 from map_reduce.cli.output import (
+    Printer,
     check_bad_records_file,
-    deliver_items,
-    deliver_results,
+    choose_style,
     prepare_output,
+    write_summary,
 )
+from map_reduce.cli.tables import Layout
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
@@ -52,17 +55,21 @@ def fetch_results(options: argparse.Namespace) -> int:
     prepare_output(options.output, options.format, options.top, options.by)
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
-    output_flags = {"as_json": options.json, "top": options.top}
+    style = choose_style(options)
     with _open_results(options.address, options.certs_folder, options.job) as job:
-        if isinstance(job, JobHandle):
-            deliver_results(job, options.output, options.format, by=by, **output_flags)
+        if options.output is None:
+            layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
+            Printer(style, layout, options.top).print(job.stream())
+        elif isinstance(job, JobHandle):
+            job.save(options.output, options.format or "", by=by)
         elif by is None:
-            deliver_items(job, options.output, options.format, **output_flags)
+            job.save(options.output, options.format or "")
         else:
             raise ConfigError(
                 f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "
                 "whose items have no keys. Fetch it without --by"
             )
+        write_summary(job, sys.stderr)
         if options.bad_records is not None:
             job.save_bad_records(options.bad_records)
     return 0

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import os
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import chain, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
+from map_reduce.cli.tables import Layout, format_table, in_one_line
 from map_reduce.client.formatting import short_id
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
@@ -23,9 +25,7 @@ from map_reduce.util.ordering import IncomparableError, in_order, is_nan
 from map_reduce.writers.formats import check_format, unwritable_error, unwritable_item_error
 from map_reduce.writers.values import json_encoder
 
-if TYPE_CHECKING:
-    from map_reduce.pipeline.handle import PipelineHandle
-
+SKIP_ADVICE = "To leave up to ten such records and keys out: --on-bad-record skip:10"
 RESULTS_AT_A_TIME = 1 << 14
 _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
 
@@ -49,7 +49,7 @@ def prepare_output(
         if folder is None:
             print(
                 "map-reduce: --format is for files: without --output FOLDER, results are printed "
-                "as lines of text, or with --json as JSON",
+                "as lines of text, or as --csv, --tsv or --json says",
                 file=sys.stderr,
             )
     if folder is not None:
@@ -69,50 +69,66 @@ def check_bad_records_file(path: str | None) -> None:
         )
 
 
-def deliver_results(
-    job: JobHandle,
-    folder: str | None,
-    format: str | None,
-    *,
-    as_json: bool,
-    top: int | None,
-    by: Callable[[Any], Any] | None = None,
-) -> None:
-    """Wait for a job, save or print its results, and print its counters and skipped records.
+@dataclass(frozen=True)
+class Printer:
+    """Prints results on standard output, as the flags say.
 
-    ``top``: print only this many results, those with the largest values. ``by``: see
-    :meth:`JobHandle.save`.
+    Attributes:
+        style: "table", "tsv", "csv" or "json"; "" for lines without a header.
+        top: print only this many results, those with the largest values.
+        head: print only this many results, the first ones.
+        ranks_first: whether each value is a dict, of which ``top`` compares the first entry.
     """
-    if folder is not None:
-        job.save(folder, format or "", by=by)
-    else:
-        results = job.stream() if top is None else largest(job.stream(), top)
-        write_results(results, sys.stdout, as_json=as_json)
-    write_summary(job, sys.stderr)
+
+    style: str
+    layout: Layout
+    top: int | None = None
+    head: int | None = None
+    ranks_first: bool = False
+
+    def print(self, results: Iterable[Any]) -> None:
+        """Print the results. Raises OutputError if they cannot be ranked or written."""
+        out, layout, style = sys.stdout, self.layout, self.style
+        if self.top is not None:
+            results = self._rank(map(_as_pair, results), self.top)
+        results = islice(results, self.head)
+        if not style and out.isatty():
+            first = list(islice(results, 1))
+            results = chain(first, results)
+            style = "table" if first and not isinstance(first[0], str | bytes) else ""
+        if style in ("table", "tsv", "csv"):
+            _write_lines(format_table(results, layout, style), out)
+        elif style == "json" and layout.is_flat:
+            write_items(map(layout.without_empty_key, results), out, as_json=True)
+        elif layout.is_flat:
+            _write_lines(map(layout.to_line, results), out)
+        elif layout.value_names is None:
+            write_items(results, out, as_json=style == "json")
+        else:
+            write_results(results, out, as_json=style == "json")
+
+    def _rank(self, pairs: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
+        if not self.ranks_first:
+            return largest(pairs, count)
+        ranked = largest(((pair, next(iter(pair[1].values()))) for pair in pairs), count)
+        return [pair for pair, _ in ranked]
 
 
-def deliver_items(
-    job: PipelineHandle[Any],
-    folder: str | None,
-    format: str | None,
-    *,
-    as_json: bool,
-    top: int | None,
-) -> None:
-    """Do for a pipeline what :func:`deliver_results` does for other jobs."""
-    if folder is not None:
-        job.save(folder, format or "")
-    else:
-        items = job.stream() if top is None else largest(map(_as_pair, job.stream()), top)
-        write_items(items, sys.stdout, as_json=as_json)
-    write_summary(job, sys.stderr)
+def choose_style(options: argparse.Namespace) -> str:
+    """Return the style for a :class:`Printer`. Raises ConfigError if nothing is printed."""
+    style = next((name for name in ("table", "tsv", "csv", "json") if getattr(options, name)), "")
+    if options.output is not None and style not in ("", "json"):
+        raise ConfigError(
+            f"--{style} prints results; to write them to a file, use > FILE, not --output"
+        )
+    return style
 
 
 def _as_pair(item: Any) -> tuple[Any, Any]:
     if not isinstance(item, tuple | list) or len(item) != 2:
         raise OutputError(
             f"--top ranks pairs of a key and a value, but the pipeline has the item {shown(item)}. "
-            "Fetch it without --top"
+            "Leave out --top"
         )
     return item[0], item[1]
 
@@ -129,17 +145,17 @@ def plain_warnings() -> Iterator[None]:
         yield
 
 
-def write_job_started(job: JobHandle, flags: str, out: TextIO) -> None:
+def write_job_started(job: JobControl, flags: str, out: TextIO) -> None:
     """Write the id of a job that runs on a cluster, and the command that cancels it."""
     cancel = f"map-reduce cancel {short_id(job.id)}{flags}"
     out.write(f"map-reduce: job {job.id} has begun; to end it: {cancel}\n")
 
 
-def write_next_steps(job: JobHandle, flags: str, out: TextIO) -> None:
+def write_next_steps(job: JobControl, flags: str, out: TextIO) -> None:
     """Write what can be done if a function failed with a record or key."""
     out.write(
         f"To call the function again in a debugger: map-reduce replay {short_id(job.id)}{flags} "
-        "--pdb\nTo leave up to ten such records and keys out: --on-bad-record skip:10\n"
+        f"--pdb\n{SKIP_ADVICE}\n"
     )
 
 
@@ -182,13 +198,10 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
     encode = json_encoder(repr)
     for key, value in results:
         try:
-            text = f"{encode([key, value])}\n" if as_json else f"{key}\t{value}\n"
+            text = encode([key, value]) if as_json else f"{in_one_line(f'{key}')}\t{value}"
         except ValueError as error:
             raise unwritable_error("JSON" if as_json else "text", key, value, str(error)) from error
-        try:
-            out.write(text)
-        except UnicodeEncodeError:
-            out.write(_escape(text, out.encoding, as_json=as_json))
+        _write_line(text, out, as_json=as_json)
 
 
 def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
@@ -197,15 +210,26 @@ def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
     encode = json_encoder(repr)
     for item in items:
         cells = item if isinstance(item, tuple) else (item,)
+        if len(cells) > 1 and not as_json:
+            cells = (in_one_line(str(cells[0])), *cells[1:])
         try:
-            text = (encode(item) if as_json else "\t".join(map(str, cells))) + "\n"
+            text = encode(item) if as_json else "\t".join(map(str, cells))
         except ValueError as error:
             form = "JSON" if as_json else "text"
             raise unwritable_item_error(form, item, str(error), "Convert it with map()") from error
-        try:
-            out.write(text)
-        except UnicodeEncodeError:
-            out.write(_escape(text, out.encoding, as_json=as_json))
+        _write_line(text, out, as_json=as_json)
+
+
+def _write_lines(lines: Iterable[str], out: TextIO) -> None:
+    for line in lines:
+        _write_line(line, out, as_json=False)
+
+
+def _write_line(text: str, out: TextIO, *, as_json: bool) -> None:
+    try:
+        out.write(f"{text}\n")
+    except UnicodeEncodeError:
+        out.write(f"{_escape(text, out.encoding, as_json=as_json)}\n")
 
 
 def _escape(text: str, encoding: str, *, as_json: bool) -> str:

@@ -20,7 +20,7 @@ from map_reduce.cli.flags import (
     add_output_flags,
 )
 from map_reduce.cli.init_process import fork_if_init_process
-from map_reduce.files import INPUT_FORMATS
+from map_reduce.cli.run_flags import add_run_command
 from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.lazy import LazyModule
 
@@ -64,7 +64,7 @@ def build_parser() -> Parser:
     parser = Parser(prog="map-reduce", description="MapReduce on a ring of equal nodes.")
     parser.add_argument("--version", action="version", version=f"map-reduce {VERSION}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    _add_run(commands)
+    add_run_command(commands).set_defaults(command=lambda options: run_command.run_job(options))
     _add_job_commands(commands)
     _add_cache(commands)
     _add_cluster_commands(commands)
@@ -72,150 +72,6 @@ def build_parser() -> Parser:
     _add_dashboard(commands)
     _add_certs(commands)
     return parser
-
-
-def _add_run(commands: Any) -> None:
-    """Add the command that most people need first."""
-    run = commands.add_parser(
-        "run",
-        help="run a job over files, and print its results",
-        epilog="Example: map-reduce run 'logs/*' --map 'fields(7)' --reduce count --top 20",
-    )
-    add = run.add_argument
-    add("files", nargs="+", metavar="FILE", help="paths or patterns; - is standard input")
-    for role, ready in (
-        ("map", "words or 'fields(7)'"),
-        ("reduce", "sum or 'top(3)'"),
-        ("combine", ""),
-    ):
-        add(
-            f"--{role}",
-            action=StoreOnce,
-            metavar="WHERE:NAME",
-            help=f"the {role} function, as in jobs.py:count or package.module:count"
-            + (f"; or a ready-made one, as in {ready}" if ready else ""),
-        )
-    for role in ("mapper", "combiner", "reducer"):
-        add(f"--{role}", action=StoreOnce, metavar="COMMAND", help=f"a shell command as the {role}")
-    add(
-        "--many-reducers",
-        action="store_true",
-        help="run --reducer several times, each time with different keys",
-    )
-    add_cluster_flags(run)
-    add(
-        "--on",
-        metavar="ADDRESS",
-        help="run the job on Dask, Ray or Spark, such as dask://HOST:8786",
-    )
-    add(
-        "--encoding",
-        action=StoreOnce,
-        default="utf-8",
-        help="encoding of the files (default utf-8)",
-    )
-    add(
-        "--input-format",
-        action=StoreOnce,
-        default="lines",
-        choices=INPUT_FORMATS,
-        help="what map receives: lines (default), rows of CSV or Parquet, JSON, records of several "
-        "lines, or whole files as text or bytes",
-    )
-    add(
-        "--begin",
-        action=StoreOnce,
-        metavar="PATTERN",
-        help="how the first line of a record begins, such as '>'",
-    )
-    add(
-        "--separator",
-        action=StoreOnce,
-        metavar="TEXT",
-        help=r"text between records, such as '\n\n', or between columns of CSV",
-    )
-    add(
-        "--header",
-        action=StoreOnce,
-        metavar="NAMES",
-        help="names for the columns of CSV, such as city,amount",
-    )
-    add(
-        "--skip-lines",
-        action=StoreOnce,
-        type=int,
-        metavar="N",
-        help="skip N lines above the first row of CSV",
-    )
-    add(
-        "--escape",
-        action=StoreOnce,
-        metavar="SIGN",
-        help=r"what stands before quotes within columns of CSV: '\'",
-    )
-    add(
-        "--no-quotes",
-        dest="quotes",
-        action="store_const",
-        const=False,
-        help="quotes in CSV are text, as in many TSV files",
-    )
-    add("--sort", action="store_true", help="sort the results by key")
-    add(
-        "--sort-values",
-        action=StoreOnce,
-        nargs="?",
-        const="",
-        metavar="WHERE:NAME",
-        help="sort the values that reduce gets, by a function if you name one",
-    )
-    add_output_flags(run)
-    add(
-        "--on-bad-record",
-        default="fail",
-        metavar="fail|skip|skip:N|skip:P%",
-        help="how many bad records can be left out (default: none)",
-    )
-    add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")
-    add("--memory", type=int, metavar="MIB", help="MiB of memory that a worker process can use")
-    add("--workers-per-node", type=int, metavar="N", help="at most N worker processes on a node")
-    add("--gpus-per-worker", type=int, metavar="N", help="give each worker process N GPUs")
-    add("--no-backups", action="store_true", help="do not start slow tasks a second time")
-    add("--profile", action="store_true", help="measure how much time each function takes")
-    add("--dashboard", action="store_true", help="print a link to a page about the job")
-    _add_call_flags(run)
-    _add_cache_flags(run)
-    run.set_defaults(command=lambda options: run_command.run_job(options))
-
-
-def _add_call_flags(run: argparse.ArgumentParser) -> None:
-    add = run.add_argument
-    add("--concurrency", type=int, metavar="N", help="the most calls of map in flight")
-    add("--rate", metavar="N/TIME", help="the most calls of map in a time, such as 600/min")
-    add("--retry", type=int, metavar="N", help="the most calls for a record, with the first one")
-    add(
-        "--retry-on",
-        action="append",
-        metavar="NAME",
-        help="retry only this exception, such as OSError or urllib.error.URLError; can be repeated",
-    )
-
-
-def _add_cache_flags(run: argparse.ArgumentParser) -> None:
-    add = run.add_argument
-    add("--cache", action="store_true", help="map only what earlier runs have not mapped")
-    add(
-        "--cache-version",
-        action=StoreOnce,
-        metavar="V",
-        help="use the cache, and ignore edits to the functions until V changes",
-    )
-    add(
-        "--depends-on",
-        action="append",
-        metavar="FILE",
-        help="use the cache, and map again if this file changes; can be repeated",
-    )
 
 
 def _add_cache(commands: Any) -> None:

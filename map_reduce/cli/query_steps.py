@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.expressions import num, num_or_text
+from map_reduce.cli.expressions import MISSING, num, num_or_text
 from map_reduce.counters import origin
 
 NO_KEY = ()
@@ -127,5 +127,5 @@ def with_number_or_text(pair: Any) -> list[tuple[Any, Any]]:
 
 def _is_missing(value: Any) -> bool:
     if isinstance(value, str):
-        return not value.strip()
+        return value.strip() in MISSING
     return value is None or (type(value) is float and value != value)

@@ -4,25 +4,35 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import Any
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.calls import Retry
 from map_reduce.cli.exit_status import EXIT_FAILED
-from map_reduce.cli.functions import load_exception, load_functions
+from map_reduce.cli.functions import load_exception
 from map_reduce.cli.output import (
+    SKIP_ADVICE,
+    Printer,
     check_bad_records_file,
-    deliver_results,
+    choose_style,
     plain_warnings,
     prepare_output,
     write_job_started,
     write_next_steps,
+    write_summary,
 )
-from map_reduce.client.inputs.flags import INPUT_FLAGS
+from map_reduce.cli.query import Query
+from map_reduce.cli.run_input import choose_input, load_query
+from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import flags_for
 from map_reduce.writers.formats import TASK_FORMATS, split_format
+
+if TYPE_CHECKING:
+    from map_reduce.pipeline.collection import Pipeline
+    from map_reduce.pipeline.handle import PipelineHandle
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -46,7 +56,7 @@ def run_job(options: argparse.Namespace) -> int:
                 "the cache cannot see what a shell command depends on, so it does not work with "
                 "--mapper, --combiner and --reducer; leave out the flags of the cache, or use --map"
             )
-        if (options.concurrency, options.rate, options.retry, options.retry_on) != (None,) * 4:
+        if _limits_calls(options):
             raise ConfigError(
                 "a shell command gets all records of a task, so --concurrency, --rate, --retry and "
                 "--retry-on do not work with it; leave them out, or use --map"
@@ -55,13 +65,17 @@ def run_job(options: argparse.Namespace) -> int:
 
         run_commands(options)
         return 0
-    if missing := [f"--{role}" for role in ("map", "reduce") if getattr(options, role) is None]:
-        raise ConfigError(
-            f"add {' and '.join(missing)}: a function, or a ready-made one such as words and "
-            "count; for shell commands use --mapper and --reducer"
-        )
-    from map_reduce.client.inputs.flags import files_from_flags
-
+    query = load_query(options)
+    _check_query_flags(options, query)
+    prepare_output(options.output, options.format, options.top, options.by)
+    printer = Printer(
+        choose_style(options), query.layout, options.top, options.head, query.has_several_reducers
+    )
+    limits = {
+        "concurrency": options.concurrency,
+        "rate": options.rate,
+        "retry": _retry_from_flags(options),
+    }
     job_options = Options(
         on_bad_record=options.on_bad_record,
         timeout_s=options.task_timeout,
@@ -71,49 +85,134 @@ def run_job(options: argparse.Namespace) -> int:
         backups=False if options.no_backups else None,
         profile=options.profile,
         cache=cache or False,
-        concurrency=options.concurrency,
-        rate=options.rate,
-        retry=_retry_from_flags(options),
+        **(limits if query.is_plain_job else {}),
     )
-    result_options: dict[str, Any] = {"sort": options.sort}
-    function_names = {role: getattr(options, role) for role in ("map", "reduce", "combine")}
-    function_names |= {"sort-values": options.sort_values, "by": options.by}
-    functions: dict[str, Any] = load_functions(
-        {role: text for role, text in function_names.items() if text}
-    )
-    if options.sort_values is not None:
-        result_options["sort_values"] = functions.pop("sort-values", True)
-    prepare_output(options.output, options.format, options.top, options.by)
-    output_flags = {"as_json": options.json, "top": options.top, "by": functions.pop("by", None)}
-    form = split_format(options.format or "jsonl")[0]
-    if options.output is not None and form in TASK_FORMATS and output_flags["by"] is None:
-        result_options["save_as"] = options.format or "jsonl"
     with (
         plain_warnings(),
         ServerInterface(options.address, certs=options.certs_folder) as server,
     ):
-        paths = ("/dev/stdin" if path == "-" else path for path in options.files)
-        input_flags = {name: getattr(options, name) for name in INPUT_FLAGS}
-        files = files_from_flags(options.input_format, paths, options.encoding, input_flags)
-        job = server.startup(files, **functions, **result_options, options=job_options)
-        if options.dashboard:
-            print(
-                f"map-reduce: watch the job at {server.dashboard()}/job/{job.id}", file=sys.stderr
+        files = choose_input(options, query)
+        if query.is_plain_job:
+            job = _start_job(server, files, query, options, job_options)
+            return _follow(server, job, query, printer, options)
+        results = query.apply(server.read(files, options=job_options), limits)
+        if _is_preview(options, query):
+            return _preview(results, printer, options)
+        return _follow(server, _start_pipeline(results, query, options), query, printer, options)
+
+
+def _is_preview(options: argparse.Namespace, query: Query) -> bool:
+    """Return whether only the beginning of the input is needed. Reports need a whole job."""
+    wants_report = options.bad_records or options.profile or options.dashboard
+    return options.head is not None and not (query.needs_all_input or wants_report)
+
+
+def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
+    if options.head is not None and options.head < 1:
+        raise ConfigError(f"--head is {options.head}; it is the number of results, at least 1")
+    if options.head is not None and options.output is not None:
+        raise ConfigError(
+            "--head prints results; to write them to a file, use > FILE, not --output"
+        )
+    if _limits_calls(options) and not (options.map or options.where):
+        raise ConfigError(
+            "--concurrency, --rate, --retry and --retry-on are for the calls of --map or --where; "
+            "leave them out"
+        )
+    for flag, value in (("--by", options.by), ("--sort-values", options.sort_values)):
+        if value is not None and not query.is_plain_job:
+            raise ConfigError(
+                f"{flag} needs --reduce and a function that gives pairs, such as --map 'fields(7)' "
+                "or --map 'lambda n, line: [(line, 1)]', without --where and --total; "
+                f"use these, or leave out {flag}"
             )
-        flags = "" if server.is_embedded else flags_for(options.address, options.certs_folder)
-        if not server.is_embedded:
-            write_job_started(job, flags, sys.stderr)
-        try:
-            deliver_results(job, options.output, options.format, **output_flags)
-        except (MapError, ReduceError) as error:
-            print(f"map-reduce: {error}", file=sys.stderr)
-            if job_options.on_bad_record == "fail":
-                write_next_steps(job, flags, sys.stderr)
-            return EXIT_FAILED
-        if options.bad_records is not None:
-            job.save_bad_records(options.bad_records)
-        if options.profile:
-            print(job.explain(), file=sys.stderr)
+
+
+def _limits_calls(options: argparse.Namespace) -> bool:
+    return (options.concurrency, options.rate, options.retry, options.retry_on) != (None,) * 4
+
+
+def _start_job(
+    server: ServerInterface,
+    files: Any,
+    query: Query,
+    options: argparse.Namespace,
+    job_options: Options,
+) -> JobHandle:
+    functions = query.functions
+    format = options.format or "jsonl"
+    tasks_save = options.output is not None and split_format(format)[0] in TASK_FORMATS
+    return server.startup(
+        files,
+        functions["map"],
+        functions["reduce"],
+        functions.get("combine"),
+        options=job_options,
+        sort=options.sort,
+        sort_values=functions.get("sort-values", options.sort_values is not None),
+        save_as=format if tasks_save and options.by is None else "",
+    )
+
+
+def _start_pipeline(
+    results: Pipeline[Any], query: Query, options: argparse.Namespace
+) -> PipelineHandle[Any]:
+    if options.output is None:
+        return results.start()
+    format = options.format or "jsonl"
+    form = split_format(format)[0]
+    if form in ("text", "lines"):
+        return results.map(query.layout.to_line).start(save_as=format.replace("text", "lines"))
+    convert = query.layout.without_empty_key if form == "jsonl" else query.layout.to_row
+    return results.map(convert).start(save_as=format)
+
+
+def _preview(results: Pipeline[Any], printer: Printer, options: argparse.Namespace) -> int:
+    try:
+        first = results.take(options.head)
+    except (MapError, ReduceError) as error:
+        print(f"map-reduce: {error}", file=sys.stderr)
+        if options.on_bad_record == "fail":
+            print(SKIP_ADVICE, file=sys.stderr)
+        return EXIT_FAILED
+    printer.print(first)
+    return 0
+
+
+def _follow(
+    server: ServerInterface,
+    job: JobHandle | PipelineHandle[Any],
+    query: Query,
+    printer: Printer,
+    options: argparse.Namespace,
+) -> int:
+    """Wait for a job, print or save its results, and return the exit status."""
+    if options.dashboard:
+        print(f"map-reduce: watch the job at {server.dashboard()}/job/{job.id}", file=sys.stderr)
+    flags = "" if server.is_embedded else flags_for(options.address, options.certs_folder)
+    if not server.is_embedded:
+        write_job_started(job, flags, sys.stderr)
+    try:
+        if options.output is None:
+            results = iter(job.stream())
+            first = list(islice(results, 1)) or query.results_of_no_records()
+            printer.print(chain(first, results))
+        elif isinstance(job, JobHandle):
+            job.save(options.output, options.format or "", by=query.functions.get("by"))
+        else:
+            job.save(options.output)
+    except (MapError, ReduceError) as error:
+        print(f"map-reduce: {error}", file=sys.stderr)
+        if options.on_bad_record == "fail":
+            write_next_steps(job, flags, sys.stderr)
+        return EXIT_FAILED
+    write_summary(job, sys.stderr)
+    if options.bad_records is not None:
+        job.save_bad_records(options.bad_records)
+    if options.profile:
+        print(job.explain(), file=sys.stderr)
+    if options.head is not None:
+        job.release()  # the other results were not read
     return 0
 
 

@@ -48,6 +48,17 @@ class Layout:
         cells = _name_cells(key, self.names, "key")
         return _unique(cells + _name_cells(value, self.value_names, self.value_names[0]))
 
+    def to_line(self, item: Any) -> str:
+        """Return a result as text: a record as it is, a row as JSON, other cells between tabs."""
+        if self.value_names is None and not isinstance(item, tuple):
+            return cell_text(item)
+        return "\t".join(in_one_line(cell_text(cell)) for cell in self.to_row(item).values())
+
+    def without_empty_key(self, item: Any) -> Any:
+        """Return the value of a total, and any other result as it is."""
+        is_total = self.value_names is not None and type(item[0]) is tuple and not item[0]
+        return item[1] if is_total else item
+
     def header(self) -> list[str]:
         """Return the names of the columns if there are no results."""
         return [*_unique([(name, None) for name in (*self.names, *(self.value_names or ()))])]
@@ -75,6 +86,11 @@ def _unique(cells: list[tuple[str, Any]]) -> dict[str, Any]:
             name += "_"
         row[name] = cell
     return row
+
+
+def in_one_line(text: str) -> str:
+    """Return a text with its line ends escaped."""
+    return text.replace("\n", "\\n").replace("\r", "\\r")
 
 
 def cell_text(cell: Any) -> str:

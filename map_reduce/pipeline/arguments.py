@@ -25,6 +25,8 @@ def find_user_line() -> str:
     """Return the file and line of the user's code that is calling this library."""
     frame = sys._getframe()
     while frame.f_back is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+        if frame.f_globals.get("__package__") == "map_reduce.cli":
+            return "the command line"
         frame = frame.f_back
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
@@ -40,7 +42,7 @@ def _name_argument(argument: Any) -> str:
         return _name_argument(argument.func)
     if isinstance(argument, dict | tuple):
         return ", ".join(map(repr, argument))
-    if isinstance(argument, maps.Fields | maps.Matches):
+    if isinstance(argument, maps.Fields | maps.Groups | maps.Matches):
         return argument.__qualname__
     if callable(argument):
         name = getattr(argument, "__name__", None) or getattr(argument, "name", None)

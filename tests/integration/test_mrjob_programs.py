@@ -230,7 +230,7 @@ def test_commands_of_the_shell_are_a_job(texts, capfdbinary):
 def test_flags_for_functions_are_none_for_commands(texts, capfdbinary):
     for flags, expected in (
         (["--mapper", "cat", "--sort"], "--sort works only with functions"),
-        ([], "add --map and"),
+        (["--mapper", "cat", "--where", "line"], "--where works only with functions"),
     ):
         status, _, errors = run_command(capfdbinary, *texts, *flags)
         assert status == 2

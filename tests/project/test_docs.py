@@ -11,6 +11,7 @@ import shlex
 import subprocess
 import sys
 import textwrap
+from itertools import takewhile
 from pathlib import Path
 
 import pyarrow
@@ -199,7 +200,7 @@ def test_examples_of_the_pages_for_users_run(name, folder, request):
 def test_commands_parse(page):
     text = page.read_text(encoding="utf-8").replace("\\\n", "")
     for command in COMMAND.findall(text):
-        arguments = shlex.split(re.split(r" [|>&]", command)[0])[1:]
+        arguments = [*takewhile(lambda word: word[:1] not in "|>&", shlex.split(command)[1:])]
         assert build_parser().parse_args(arguments).command, command
 
 

@@ -1,0 +1,317 @@
+"""Translates the flags of ``map-reduce run`` into the steps of a pipeline.
+
+The steps are always in this order: ``--where``, then ``--map`` or ``--key`` and ``--value``, then
+``--reduce``, then ``--sort``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from map_reduce import maps, reducers
+from map_reduce.calls import is_async
+from map_reduce.cli import query_steps as steps
+from map_reduce.cli.expressions import RECORD_NAMES, Inline
+from map_reduce.cli.functions import load_functions, load_record_function, split_reducers
+from map_reduce.cli.tables import Layout
+from map_reduce.errors import ConfigError
+from map_reduce.reducers.quantiles import Quantile
+
+if TYPE_CHECKING:
+    from map_reduce.pipeline.collection import Pipeline
+
+_COLUMN = r"\s*(?:-?\d+|[^\W\d][\w .-]*)"
+_COLUMNS = re.compile(f"{_COLUMN}(?:,{_COLUMN})*")
+
+_CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
+_COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
+"""Reducers, and names in the expression of one, that take numbers if they can get them."""
+
+_ZERO_WITHOUT_VALUES = (reducers.count, reducers.count_distinct, reducers.sum)
+
+Function = Callable[..., Any]
+
+
+class Query:
+    """The functions that the flags name.
+
+    Attributes:
+        functions: those of ``--map``, ``--reduce``, ``--combine``, ``--sort-values`` and ``--by``.
+        layout: the columns of the results.
+
+    Raises:
+        ConfigError: the flags do not go together.
+        FunctionError: a function cannot be loaded.
+    """
+
+    def __init__(self, options: argparse.Namespace, separator: str | None) -> None:
+        _check_flags(options)
+        self._options = options
+        texts = {role: getattr(options, role) for role in ("map", "reduce", "combine", "by")}
+        texts["sort-values"] = options.sort_values
+        given = {role: text for role, text in texts.items() if text}
+        self.functions: dict[str, Any] = load_functions(given, separator)
+        self._map = self.functions.get("map")
+        self._reduce = self.functions.get("reduce")
+        self._reducer_names = split_reducers(options.reduce) if options.reduce else []
+        self._reducers: Mapping[str, Any] = getattr(self._reduce, "parts", {"": self._reduce})
+        if isinstance(self._map, maps.Fields):
+            separator = self._map.separator
+        self._separator = separator
+        self._filters = [
+            load_record_function(text, "where", separator) for text in options.where or ()
+        ]
+        self._key = self._load_columns(options.key, "key")
+        self._value = self._load_columns(options.value, "value")
+        self._is_total = options.total or (self._map is None and self._key is None)
+        self.layout = self._choose_layout()
+
+    @property
+    def is_plain_job(self) -> bool:
+        """Whether ``map`` and ``reduce`` are all that it needs."""
+        return (
+            self._map is not None
+            and self._reduce is not None
+            and not (self._filters or self._options.total or self._gives_items or self._has_groups)
+        )
+
+    @property
+    def needs_all_input(self) -> bool:
+        """Whether even its first results depend on the last record."""
+        return self._reduce is not None or self._options.top is not None
+
+    @property
+    def has_several_reducers(self) -> bool:
+        """Whether the value of each result is a dict with an entry for each of ``--reduce``."""
+        return len(self._reducer_names) > 1
+
+    @property
+    def passes_records(self) -> bool:
+        """Whether no function looks at the records."""
+        return not self._record_functions
+
+    @property
+    def names_columns(self) -> bool:
+        """Whether the records have to be the rows of a table."""
+        return bool(self.column_names) or any(
+            isinstance(function, Inline) and function.names_columns
+            for function in self._record_functions
+        )
+
+    @property
+    def column_names(self) -> list[str]:
+        """The names of the columns that ``fields``, ``--key`` and ``--value`` ask for."""
+        picked = (part.all for part in self._record_functions if isinstance(part, maps.Fields))
+        return [field for fields in picked for field in fields if isinstance(field, str)]
+
+    @property
+    def splits_lines(self) -> bool:
+        """Whether a function takes fields by their numbers."""
+        return any(
+            isinstance(function, maps.Fields)
+            or (isinstance(function, Inline) and not function.names.isdisjoint(("f", "NF")))
+            for function in self._record_functions
+        )
+
+    def results_of_no_records(self) -> list[Any]:
+        """Return what an empty input gives: as in SQL, a total is there even then."""
+        if self._reduce is None or not self._is_total:
+            return []
+        totals = {
+            name: 0 if reducer in _ZERO_WITHOUT_VALUES else None
+            for name, reducer in self._reducers.items()
+        }
+        return [(steps.NO_KEY, totals.get("", totals))]
+
+    def apply(self, records: Pipeline[Any], limits: Mapping[str, Any]) -> Pipeline[Any]:
+        """Return the pipeline of the results.
+
+        Args:
+            limits: ``concurrency``, ``rate`` and ``retry``, for ``--map``, or else for ``--where``.
+        """
+        for function in self._filters:
+            records = records.filter(function, **({} if self._map else limits))
+        items = self._select(records) if self._map is None else self._apply_map(records, limits)
+        if self._reduce is not None:
+            if self._options.total:
+                items = items.map(steps.without_key)
+            if (convert := self._choose_conversion()) and self._has_values_as_text:
+                items = items.flat_map(convert)
+            items = items.reduce_by_key(self._reduce, self.functions.get("combine"))
+        elif self._options.top is not None:
+            items = items.map(steps.counted_pair).flat_map(steps.with_number_or_text)
+        if self._options.sort:
+            return items.sort(None if self.layout.value_names is None else 0)
+        return items
+
+    @property
+    def _record_functions(self) -> list[Function]:
+        return [*self._filters, *filter(None, (self._map, self._key, self._value))]
+
+    @property
+    def _gives_items(self) -> bool:
+        """Whether ``--map`` is an expression of the record, and not ``map(key, record)``."""
+        return isinstance(self._map, Inline) and len(self._map.parameters) < 2
+
+    @property
+    def _has_groups(self) -> bool:
+        return isinstance(self._map, maps.Groups)
+
+    @property
+    def _has_values_as_text(self) -> bool:
+        return self._gives_items or self._has_groups or isinstance(self._value, Inline)
+
+    @property
+    def _map_has_values(self) -> bool:
+        if isinstance(self._map, maps.Fields | maps.Groups):
+            return self._map.value is not None
+        return not maps.is_ready_made(self._map)
+
+    def _apply_map(self, records: Pipeline[Any], limits: Mapping[str, Any]) -> Pipeline[Any]:
+        function: Any = self._map
+        if maps.is_ready_made(function):
+            pairs = records.flat_map(function, **limits)
+            return (
+                pairs if self.needs_all_input or self._map_has_values else pairs.map(steps.key_of)
+            )
+        if not self._gives_items:
+            call = steps.AwaitedWithRecordKey if is_async(function) else steps.WithRecordKey
+            key_is_path = self._options.input_format in ("text", "bytes")
+            return records.flat_map(call(function, key_is_path), **limits)
+        items = records.flat_map(steps.ItemsOf(function), **limits)
+        if self._reduce is None:
+            return items
+        only_counts = all(reducer is reducers.count for reducer in self._reducers.values())
+        return items.map(steps.counted_pair if only_counts else steps.summed_pair)
+
+    def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
+        """Apply ``--key`` and ``--value``."""
+        key, value = self._key, self._value
+        if key is None and value is None:
+            if self._reduce is None:
+                return records
+            is_count = self._reduce is reducers.count
+            return records.map(steps.counted_in_total if is_count else steps.in_total)
+        if key is None:
+            values = _take_half(records, value, 1)
+            return values if self._reduce is None else values.map(steps.in_total)
+        if value is None and not self.needs_all_input:
+            return _take_half(records, key, 0)
+        if isinstance(key, maps.Fields) and value is None:
+            return records.flat_map(key)
+        if isinstance(key, maps.Fields) and isinstance(value, maps.Fields):
+            columns = key.fields[0] if key.is_single else key.fields
+            return records.flat_map(self._pick(columns, value.fields[0]))
+        return records.flat_map(steps.KeyAndValue(_half(key, 0), value and _half(value, 1)))
+
+    def _load_columns(self, text: str | None, flag: str) -> Function | None:
+        """Return the function for names or numbers of columns, or for an expression."""
+        if text is None:
+            return None
+        names = [name.strip() for name in text.split(",")]
+        is_expression = any(re.split(r"[ .-]", name)[0] in RECORD_NAMES for name in names)
+        if is_expression or not _COLUMNS.fullmatch(text):
+            return load_record_function(text, flag, self._separator)
+        columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
+        if flag == "key":
+            return maps.fields(columns if len(columns) > 1 else columns[0], self._separator)
+        if len(columns) > 1:
+            raise ConfigError(f"--value takes one column, but got {text!r}; run each by itself")
+        return self._pick(columns[0], columns[0])
+
+    def _pick(self, key: Any, value: int | str) -> maps.Fields:
+        if self._choose_conversion() or (self._reduce is None and self._options.top is not None):
+            return maps.fields(key, self._separator, number=value)
+        return maps.fields(key, self._separator, value=value)
+
+    def _choose_conversion(self) -> Function | None:
+        """Return the step that makes values numbers, if a reducer needs that."""
+        ready = [part for part in self._reducers.values() if isinstance(part, reducers.Reducer)]
+        if any(part in _CALCULATING or isinstance(part, Quantile) for part in ready):
+            return steps.with_number
+        names = {part.name.partition("(")[0] for part in ready}
+        names.update(*(part.names for part in self._reducers.values() if isinstance(part, Inline)))
+        if not names.isdisjoint(_COMPARING):
+            return steps.with_number_or_text
+        return None
+
+    def _choose_layout(self) -> Layout:
+        function = self._map or self._key
+        names: tuple[str, ...] = () if function is None else _name_keys(function)
+        value_name = None
+        if self._gives_items:
+            if len(names) > 1 and self.needs_all_input:
+                names, value_name = names[:-1], names[-1]
+        elif self._value is not None:
+            value_name = _name_keys(self._value)[0]
+        elif isinstance(function, maps.Fields | maps.Groups) and function.value is not None:
+            value_name = _name_field(function.value, function)
+        elif self._map is not None and self._map_has_values:
+            value_name = "value"
+        if self._reduce is not None:
+            is_flat = self.has_several_reducers or self._map is None or self._gives_items
+            reducer_names = tuple(map(_name_reducer, self._reducer_names))
+            return Layout(() if self._is_total else names, reducer_names, is_flat or self._is_total)
+        if function is None:
+            return Layout((value_name or "line",), None, is_flat=True)
+        if value_name is None and not self.needs_all_input:
+            return Layout(names, None, is_flat=True)
+        return Layout(names, (value_name or "value",), is_flat=True)
+
+
+def _check_flags(options: argparse.Namespace) -> None:
+    if options.map is not None and (options.key, options.value) != (None, None):
+        raise ConfigError(
+            "--map gives keys and values, as --key and --value do; use either --map or these"
+        )
+    if options.total and options.key is not None:
+        raise ConfigError("--total gives one result for all keys; leave out --key or --total")
+    needs_reduce = {
+        "--total": options.total or None,
+        "--combine": options.combine,
+        "--sort-values": options.sort_values,
+    }
+    for flag, value in needs_reduce.items():
+        if value is not None and options.reduce is None:
+            raise ConfigError(f"{flag} needs a reducer; add one, such as --reduce count")
+    if options.top is not None and not (options.reduce or options.map or options.key):
+        raise ConfigError("--top ranks keys by their values; for the first records use --head")
+
+
+def _half(function: Any, half: int) -> Function:
+    """Return a function that gives the keys (0) or the values (1) of a record."""
+    if isinstance(function, maps.Fields):
+        return steps.HalfOfPairs(function, half)
+    return steps.ItemsOf(function)
+
+
+def _take_half(records: Pipeline[Any], function: Any, half: int) -> Pipeline[Any]:
+    if isinstance(function, maps.Fields):
+        return records.flat_map(function).map(steps.value_of if half else steps.key_of)
+    return records.flat_map(steps.ItemsOf(function))
+
+
+def _name_keys(function: Function) -> tuple[str, ...]:
+    if isinstance(function, maps.Fields | maps.Groups):
+        return tuple(_name_field(field, function) for field in function.fields)
+    if isinstance(function, Inline) and len(function.parameters) < 2:
+        return function.name_results()
+    if function in (maps.words, maps.lower_words):
+        return ("word",)
+    return ("line",) if maps.is_ready_made(function) else ("key",)
+
+
+def _name_field(field: int | str, function: Function) -> str:
+    if isinstance(field, str):
+        return field
+    if isinstance(function, maps.Groups):
+        names = {number: name for name, number in function.pattern.groupindex.items()}
+        return names.get(field, f"group{field}")
+    return f"f{field}"
+
+
+def _name_reducer(text: str) -> str:
+    return "value" if text.startswith("lambda ") else re.sub(r"^[^(\[]*:", "", text)

@@ -1,0 +1,228 @@
+"""Defines the flags of ``map-reduce run``, in the groups that ``--help`` shows."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from map_reduce.cli.flags import add_cluster_flags, add_output_flags
+from map_reduce.files import INPUT_FORMATS
+from map_reduce.util.arguments import StoreOnce
+
+USAGE = """\
+map-reduce run FILE ... [--where TEST] [--key KEY] [--value VALUE]
+                      [--map FUNCTION] [--reduce REDUCERS] [other flags]"""
+
+EXAMPLES = """\
+examples:
+  map-reduce run 'logs/*' --key 7 --reduce count --top 20
+  map-reduce run 'logs/*' --where 'f[9] == 500' --head 5
+  map-reduce run 'logs/*' --key 7 --value 10 --reduce count,mean,p95 --table
+  map-reduce run sales.csv --key city --value amount --reduce sum --csv
+  map-reduce run sales.csv --where 'row["amount"] > 100' --reduce count
+  map-reduce run book.txt --map jobs.py:words --reduce jobs.py:total
+
+ready-made functions:
+  --map     words, lower_words, lines, matches('error'), fields(7),
+            fields('city', number='amount'), groups('user=(\\w+) ms=(\\d+)')
+  --reduce  count, sum, mean, median, p95 (any percentile), quantile(0.95),
+            stdev, min, max, top(3), bottom(3), first, last, distinct,
+            count_distinct, collect
+
+names in Python expressions:
+  line, f[1] (its first field; f[-1] is the last), NF, FNR, FILENAME,
+  row["city"], num(text), and modules such as re, math, json and datetime"""
+
+
+def add_run_command(commands: Any) -> argparse.ArgumentParser:
+    """Add the command with all its flags, and return its parser."""
+    run: argparse.ArgumentParser = commands.add_parser(
+        "run",
+        help="filter, group and reduce files, and print the results",
+        usage=USAGE,
+        description=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    run.add_argument(
+        "files", nargs="+", metavar="FILE", help="paths or patterns; - is standard input"
+    )
+    _add_functions(run.add_argument_group("what to compute").add_argument)
+    _add_input(run.add_argument_group("input").add_argument)
+    output = run.add_argument_group("output")
+    _add_order(output.add_argument)
+    add_output_flags(output)
+    _add_job_options(run.add_argument_group("bad records, limits and reports").add_argument)
+    _add_calls(run.add_argument_group("slow calls, such as to a web service").add_argument)
+    _add_cache(run.add_argument_group("cache").add_argument)
+    _add_shell_commands(run.add_argument_group("shell commands as functions").add_argument)
+    cluster = run.add_argument_group("where it runs")
+    add_cluster_flags(cluster)
+    cluster.add_argument(
+        "--on",
+        metavar="ADDRESS",
+        help="run the job on Dask, Ray or Spark, such as dask://HOST:8786",
+    )
+    return run
+
+
+def _add_functions(add: Any) -> None:
+    add(
+        "--where",
+        action="append",
+        metavar="TEST",
+        help="only the records for which this expression is true; can be repeated",
+    )
+    add(
+        "-g",
+        "--group-by",
+        "--key",
+        dest="key",
+        action=StoreOnce,
+        metavar="KEY",
+        help="what to group by: fields such as 7 or city,year, or an expression",
+    )
+    add("--value", action=StoreOnce, help="what to reduce: a field, or an expression")
+    add(
+        "--map",
+        action=StoreOnce,
+        metavar="FUNCTION",
+        help="gives both keys and values: a ready-made function, an expression, a lambda, "
+        "FILE.py:NAME or MODULE:NAME",
+    )
+    add(
+        "--reduce",
+        action=StoreOnce,
+        metavar="REDUCERS",
+        help="ready-made reducers with commas between them, an expression of values, a lambda or "
+        "FILE.py:NAME; without it, the records are printed in order",
+    )
+    add("--total", action="store_true", help="reduce the values of all keys together")
+    add("--combine", action=StoreOnce, metavar="FUNCTION", help="the combiner for your reducer")
+    add(
+        "--sort-values",
+        action=StoreOnce,
+        nargs="?",
+        const="",
+        metavar="FUNCTION",
+        help="sort the values that reduce gets, by a function if you name one",
+    )
+
+
+def _add_order(add: Any) -> None:
+    add("--sort", action="store_true", help="sort the results by key")
+    add(
+        "--head",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="only the first N results; without --reduce, only the beginning of the files is read",
+    )
+
+
+def _add_input(add: Any) -> None:
+    add(
+        "--input-format",
+        action=StoreOnce,
+        choices=INPUT_FORMATS,
+        help="what the records are: lines, rows of a table, JSON, records of several lines, or "
+        "whole files as text or bytes (default: rows if columns are named, and otherwise lines)",
+    )
+    add(
+        "-F",
+        "--separator",
+        action=StoreOnce,
+        metavar="TEXT",
+        help=r"text between the fields of lines or of CSV, or between records, such as '\n\n'",
+    )
+    add(
+        "--encoding",
+        action=StoreOnce,
+        default="utf-8",
+        help="encoding of the files (default utf-8)",
+    )
+    add(
+        "--begin",
+        action=StoreOnce,
+        metavar="PATTERN",
+        help="how the first line of a record begins, such as '>'",
+    )
+    add(
+        "--header",
+        action=StoreOnce,
+        metavar="NAMES",
+        help="names for the columns of CSV input, such as city,amount",
+    )
+    add(
+        "--skip-lines",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="skip N lines above the first row of CSV",
+    )
+    add(
+        "--escape",
+        action=StoreOnce,
+        metavar="SIGN",
+        help=r"what stands before quotes within columns of CSV: '\'",
+    )
+    add(
+        "--no-quotes",
+        dest="quotes",
+        action="store_const",
+        const=False,
+        help="quotes in CSV are text, as in many TSV files",
+    )
+
+
+def _add_job_options(add: Any) -> None:
+    add(
+        "--on-bad-record",
+        default="fail",
+        metavar="fail|skip|skip:N|skip:P%",
+        help="how many bad records can be left out (default: none)",
+    )
+    add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")
+    add("--memory", type=int, metavar="MIB", help="MiB of memory that a worker process can use")
+    add("--workers-per-node", type=int, metavar="N", help="at most N worker processes on a node")
+    add("--gpus-per-worker", type=int, metavar="N", help="give each worker process N GPUs")
+    add("--no-backups", action="store_true", help="do not start slow tasks a second time")
+    add("--profile", action="store_true", help="measure how much time each function takes")
+    add("--dashboard", action="store_true", help="print a link to a page about the job")
+
+
+def _add_shell_commands(add: Any) -> None:
+    for role in ("mapper", "combiner", "reducer"):
+        add(f"--{role}", action=StoreOnce, metavar="COMMAND", help=f"a shell command as the {role}")
+    add(
+        "--many-reducers",
+        action="store_true",
+        help="run --reducer several times, each time with different keys",
+    )
+
+
+def _add_calls(add: Any) -> None:
+    add("--concurrency", type=int, metavar="N", help="the most calls of map in flight")
+    add("--rate", metavar="N/TIME", help="the most calls of map in a time, such as 600/min")
+    add("--retry", type=int, metavar="N", help="the most calls for a record, with the first one")
+    add(
+        "--retry-on",
+        action="append",
+        metavar="NAME",
+        help="retry only this exception, such as OSError or urllib.error.URLError; can be repeated",
+    )
+
+
+def _add_cache(add: Any) -> None:
+    add("--cache", action="store_true", help="map only what earlier runs have not mapped")
+    add(
+        "--cache-version",
+        action=StoreOnce,
+        metavar="V",
+        help="use the cache, and ignore edits to the functions until V changes",
+    )
+    add(
+        "--depends-on",
+        action="append",
+        metavar="FILE",
+        help="use the cache, and map again if this file changes; can be repeated",
+    )

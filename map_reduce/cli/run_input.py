@@ -1,0 +1,46 @@
+"""Decides whether ``map-reduce run`` reads lines or rows, and what ``--separator`` separates."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from map_reduce.cli.query import Query
+from map_reduce.client.inputs.flags import INPUT_FLAGS, files_from_flags
+from map_reduce.files import INPUT_FORMATS
+from map_reduce.readers.table_kinds import format_of_name
+
+
+def load_query(options: argparse.Namespace) -> Query:
+    """Return the query of the flags, with ``--separator`` between the fields of lines."""
+    has_lines = options.input_format in (None, "lines") and options.separator is not None
+    return Query(options, options.separator.replace("\\t", "\t") if has_lines else None)
+
+
+def choose_input(options: argparse.Namespace, query: Query) -> Any:
+    """Return the input. Raises ConfigError if a flag does not belong to its format."""
+    paths = ["/dev/stdin" if path == "-" else path for path in options.files]
+    flags = {name: getattr(options, name) for name in INPUT_FLAGS}
+    format = options.input_format or "lines"
+    if options.input_format is None and (query.names_columns or _shows_table(options, query)):
+        from map_reduce.client.inputs.kind_detection import as_table  # late: lines do not need it
+
+        table = as_table(files_from_flags(format, paths, options.encoding, {}), query.column_names)
+        if all(value is None for value in flags.values()):
+            return table
+        formats = {kind: name for name, kind in INPUT_FORMATS.items() if name != "lines"}
+        format = formats.get(type(table), "csv")
+    elif format == "lines" and query.splits_lines:
+        flags["separator"] = None
+    return files_from_flags(format, paths, options.encoding, flags)
+
+
+def _shows_table(options: argparse.Namespace, query: Query) -> bool:
+    """Return whether the records are only printed or counted, and lines would not do for that."""
+    if not query.passes_records:
+        return False
+    wants_rows = options.table or options.tsv or options.csv or options.json or options.format
+    format = format_of_name(options.files[0])
+    return format in ("parquet", "excel") or (
+        format not in ("", "lines") and bool(wants_rows or options.reduce)
+    )

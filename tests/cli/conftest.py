@@ -1,0 +1,35 @@
+"""Runs ``map-reduce run`` in this process, with one node for all tests of a module."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.cli import main
+from map_reduce.cli import run as run_command
+
+
+@pytest.fixture(scope="module")
+def shared_server():
+    with ServerInterface("embedded", quiet=True) as server:
+        yield server
+
+
+@pytest.fixture
+def shell(shared_server, monkeypatch, capsys):
+    """Return a function that runs the arguments, and gives the output, or else the messages."""
+    monkeypatch.setattr(
+        run_command, "ServerInterface", lambda *_, **__: contextlib.nullcontext(shared_server)
+    )
+
+    def run(arguments, status=0):
+        capsys.readouterr()
+        ended = main(["run", *shlex.split(arguments)])
+        output = capsys.readouterr()
+        assert ended == status, output.err
+        return output.err if status else output.out
+
+    return run

@@ -1,0 +1,161 @@
+"""Filters, expressions and tables of ``map-reduce run``, also together with its other flags."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from map_reduce.cli import main
+from map_reduce.cli.functions import READY_MADE, load_function
+from map_reduce.cli.parser import build_parser
+from map_reduce.cli.run_flags import EXAMPLES
+
+JOBS = """
+def numbered(n, line):
+    yield line.split()[0], n
+async def awaited(n, line):
+    return [(line.split()[0], n)]
+def failed(line):
+    return " 500 " in line
+"""
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("a.log").write_text("/a 200 981\n/b 500 7\n/a 200 8982\n/a 500 -\n")
+    Path("t.csv").write_text('city,amount\n"Rome,\n""IT""",10\nOslo,20\nOslo,3\n')
+    Path("shell_jobs.py").write_text(JOBS)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("a.log --head 1", "/a 200 981\n"),
+        ("a.log --where 'f[2] == 500' --where 'f[3] > 5'", "/b 500 7\n"),
+        ("a.log --where 'f[2] in (500, 503)' --map 'fields(1)'", "/b\n/a\n"),
+        ("a.log --where shell_jobs.py:failed --reduce count --json", "2\n"),
+        ("a.log --where 'f[9]' --value 3 --reduce count,sum,mean --csv", "count,sum,mean\n0,0,\n"),
+        ("a.log --where 'f[9]' --key 1 --reduce count --tsv", "f1\tcount\n"),
+        ("a.log --map 'f[1], f[3]' --reduce max,p50 --sort", "/a\t8982\t4981.5\n/b\t7\t7\n"),
+        ("a.log --map 'f[3] * 2' --reduce sum", "19940\n"),
+        ("a.log --map 'f[1]' --reduce count --sort --head 1", "/a\t3\n"),
+        ("a.log --map 'f[1], f[3]' --top 1", "/a\t8982\n"),
+        ("a.log --map 'f[2:]' --head 2", "200\n981\n"),
+        ("a.log --key 2 --sort", "200\n200\n500\n500\n"),
+        ("a.log --map words --reduce count --total", "12\n"),
+        ("a.log --map 'fields([1, 2])' --reduce count --top 1", "('/a', '200')\t2\n"),
+        ("a.log --map 'fields([1, 2])' --reduce count --top 1 --csv", "f1,f2,count\n/a,200,2\n"),
+        ("a.log --key 1 --value 'f[3]' --reduce min,count --top 1", "/a\t981\t2\n"),
+        ("a.log --map 'groups(\"(?P<p>/b) (5)\")' --reduce sum --csv", "p,sum\n/b,5\n"),
+        ("a.log --map 'groups(\"(/b) (5)\", [2, 1])' --reduce count --json", '[["5", "/b"], 1]\n'),
+        ("a.log --where 'f[2] > 200' --map shell_jobs.py:numbered", "/b\t1\n/a\t3\n"),
+        ("a.log --where 'f[2] > 200' --map shell_jobs.py:awaited --retry 2", "/b\t1\n/a\t3\n"),
+        ("a.log --map 'f[2]' --concurrency 2 --head 2", "200\n500\n"),
+        ("a.log --map 'int(f[3])' --reduce sum --on-bad-record skip:1", "9970\n"),
+        ("t.csv --reduce count", "3\n"),
+        ("t.csv --where 'row[\"amount\"] < 5'", '{"city": "Oslo", "amount": "3"}\n'),
+        ("t.csv --map 'fields(\"city\")' --reduce count --sort", 'Oslo\t2\nRome,\\n"IT"\t1\n'),
+        ("t.csv --map 'lambda n, r: [(r[\"city\"], 1)]' --reduce sum --top 1", "Oslo\t2\n"),
+        ("t.csv --head 1 --tsv", 'city\tamount\nRome,\\n"IT"\t10\n'),
+    ],
+)
+def test_answers(shell, arguments, expected):
+    assert shell(arguments) == expected
+
+
+def test_printed_csv_is_read_back_unchanged(shell):
+    with Path("t.csv").open(newline="") as file:
+        assert [*csv.reader(io.StringIO(shell("t.csv --csv")))] == [*csv.reader(file)]
+
+
+def test_a_table_has_the_columns_of_all_rows_and_no_control_characters(shell):
+    Path("x.jsonl").write_text('{"a": "\\u65e5\\u672c"}\n{"a": "\\u001b", "b": 0.123456}\n')
+    assert shell("x.jsonl --table") == "a          b\n日本\n\\x1b  0.1235\n"
+
+
+def test_a_preview_does_not_reach_the_end_of_a_file(shell):
+    Path("long.txt").write_text("1\n" * 2_000_000 + "x\n")
+    assert shell("long.txt --map 'int(line)' --head 2") == "1\n1\n"
+
+
+def test_the_cache_tells_expressions_apart(shell):
+    for status, page in ((200, "/a\t2\n"), (500, "/a\t1\n/b\t1\n"), (200, "/a\t2\n")):
+        assert shell(f"a.log --where 'f[2] == {status}' -g 1 --reduce count --sort --cache") == page
+
+
+@pytest.mark.parametrize(
+    ("format", "expected"),
+    [
+        ("csv", "f1,count,sum\n/b,1,7\n"),
+        ("text", "/b\t1\t7\n"),
+        ("jsonl", '["/b",{"count":1,"sum":7}]\n'),
+    ],
+)
+def test_saved_results(shell, format, expected):
+    shell(f"a.log --where 'f[3] < 9' -g 1 --value 3 --reduce count,sum --out o --format {format}")
+    assert "".join(path.read_text() for path in Path("o").glob("part-*")) == expected
+
+
+def test_bad_records_of_a_preview_are_saved(shell):
+    shell("a.log --map 'int(f[3])' --head 9 --on-bad-record skip --bad-records bad.jsonl")
+    assert "/a 500 -" in json.loads(Path("bad.jsonl").read_text()).values()
+
+
+@pytest.mark.parametrize(
+    ("start", "wrong", "status", "advice", "expected"),
+    [
+        ("a.log", "--where '$2 = 500 && $3 > 1'", 1, "write (.*)", "/b 500 7\n"),
+        ("t.csv --reduce count", "--where '$city == \"Oslo\"'", 1, "write (.*)", "2\n"),
+        ("a.log --total", "", 2, "such as (.*)", "4\n"),
+        ("a.log --map 'int(f[3])' --head 9", "", 1, "out: (.*)", "981\n7\n8982\n"),
+        ("a.log --map 'int(f[3])' --reduce max", "", 1, "out: (.*)", "8982\n"),
+        ("a.log --reduce count --sort-values --top 1", "-g 1", 2, "or (--map '.*?')", None),
+    ],
+)
+def test_advice_works_if_it_is_followed(shell, start, wrong, status, advice, expected):
+    flags = re.search(advice, shell(f"{start} {wrong}", status))[1]
+    assert shell(f"{start} {flags}") == (expected or "/a 200 8982\t1\n")
+
+
+def test_the_advice_for_a_bare_column_works(shell):
+    column = re.search(r"column write (\S+),", shell("t.csv --where 'amount > 15'", 1))[1]
+    assert shell(f"t.csv --where '{column} > 15' --key city") == "Oslo\n"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "says"),
+    [
+        ("--map words --key 1", 2, "use either"),
+        ("--head 0", 2, "at least 1"),
+        ("--head 1 --output o", 2, "use > FILE"),
+        ("--csv --output o", 2, "use > FILE"),
+        ("--top 1", 2, "use --head"),
+        ("--rate 1/s", 2, "leave them out"),
+        ("--map 'lambda: 1'", 1, "lambda line:"),
+        ("--map 'line[1:'", 1, "not a Python expression"),
+        ("--reduce count,meen", 1, "did you mean 'mean'"),
+        ("--map 'groups(\"(a)\", 2)'", 1, "has no group 2"),
+        ("--where 'f[1] > 1'", 1, "'/a' is not a number"),
+    ],
+)
+def test_refusals(shell, arguments, status, says):
+    assert says in shell(f"a.log {arguments}", status)
+
+
+def test_the_help_begins_with_examples_and_lists_all_ready_made_functions(capsys):
+    with pytest.raises(SystemExit):
+        main(["run", "--help"])
+    assert capsys.readouterr().out.split("\n\n")[1].startswith("examples:")
+    for command in re.findall(r"^  map-reduce (.*)", EXAMPLES, re.MULTILINE):
+        build_parser().parse_args(shlex.split(command))
+    for role in ("map", "reduce"):
+        for name in READY_MADE[role][1]:
+            assert load_function(name, role)
+            assert re.search(rf"\b{name.partition('(')[0]}\b", EXAMPLES)
