@@ -12,10 +12,11 @@ import importlib
 import math
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError, did_you_mean, shown
+from map_reduce.util.written_numbers import NULL_TEXTS, UNKNOWN, DecimalMarkError, parse_number
 
 MODULES = (
     *("base64", "collections", "csv", "datetime", "decimal", "functools", "hashlib", "html"),
@@ -34,7 +35,7 @@ RECORD_NAMES = {
 }
 """The names that an expression has for a record, each with the code that gives its value."""
 
-MISSING = ("", "-")
+MISSING = NULL_TEXTS | {"-"}
 """What tables and logs have in place of a number."""
 
 _SUBMODULES = {"urllib": ("parse", "request")}
@@ -50,6 +51,36 @@ _AWK_SYNTAX = (
 )
 
 
+class Notation(NamedTuple):
+    """How the fields and numbers of the input are written: ``--separator`` and ``--decimal``."""
+
+    separator: str | None = None
+    decimal: str | None = None
+
+    def to_number(self, value: Any) -> Any:
+        """Return the number in a text, and other values as they are. A missing one is NaN."""
+        number = self.to_number_or_text(value)
+        if isinstance(number, str):
+            raise ValueError(f"{shown(value)} is not a number")
+        return number
+
+    def to_number_or_text(self, value: Any) -> Any:
+        """Do as :meth:`to_number`, but return a text that is no number as it is."""
+        if not isinstance(value, str):
+            return math.nan if value is None else value
+        if value.strip() in MISSING:
+            return math.nan
+        try:
+            return parse_number(value, self.decimal or UNKNOWN)
+        except DecimalMarkError:
+            raise ValueError(
+                f"the value of {shown(value)} depends on the decimal mark; say which one all "
+                "numbers have, with --decimal , or --decimal ."
+            ) from None
+        except ValueError:
+            return value
+
+
 class Inline:
     """A function that was written on the command line.
 
@@ -59,8 +90,8 @@ class Inline:
         names: the names that it uses but does not define.
     """
 
-    def __init__(self, text: str, flag: str, parameters: tuple[str, ...], separator: str | None):
-        self._arguments = (text, flag, parameters, separator)
+    def __init__(self, text: str, flag: str, parameters: tuple[str, ...], notation: Notation):
+        self._arguments = (text, flag, parameters, notation)
         self.__name__ = self.__qualname__ = text
         whole = self.tree = _parse(text, flag)
         self.names = _free_names(whole)
@@ -76,7 +107,8 @@ class Inline:
             body = ast.unparse(_FieldsAsNumbers().visit(_parse(text, flag)))
             values = ", ".join(RECORD_NAMES[name] for name in given)
             source = f"lambda _record: (lambda {', '.join(given)}: ({body}))({values})"
-        scope = {**_HELPERS, "_separator": separator, **_import_modules(self.names)}
+        scope = {**_HELPERS, "_separator": notation.separator, **_import_modules(self.names)}
+        scope |= {"num": notation.to_number, "_num_or_text": notation.to_number_or_text}
         if unknown := self.names - {*given, *scope, *vars(builtins)}:
             known = self.parameters or tuple(RECORD_NAMES)
             raise _unknown_name_error(text, flag, min(unknown), known)
@@ -124,29 +156,6 @@ def uses_names(text: str, names: Mapping[str, str] | tuple[str, ...]) -> bool:
         return "$" in text or not set(re.findall(r"\w+", text)).isdisjoint(names)
 
 
-def num(value: Any) -> Any:
-    """Return the number in a text, and other values as they are. A missing one is NaN."""
-    if not isinstance(value, str):
-        return math.nan if value is None else value
-    if value.strip() in MISSING:
-        return math.nan
-    try:
-        return int(value)
-    except ValueError:
-        try:
-            return float(value)
-        except ValueError:
-            raise ValueError(f"{shown(value)} is not a number") from None
-
-
-def num_or_text(value: Any) -> Any:
-    """Return the number in a text, or the text if it has none."""
-    try:
-        return num(value)
-    except ValueError:
-        return value
-
-
 class _NumberedFields(list[Any]):
     """Fields that are counted as in awk: 0 is the whole record, and a missing one is empty."""
 
@@ -190,8 +199,6 @@ def _as_row(record: Any) -> Any:
 
 
 _HELPERS = {
-    "num": num,
-    "_num_or_text": num_or_text,
     "_split": _split,
     "_as_line": _as_line,
     "_as_row": _as_row,

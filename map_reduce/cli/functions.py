@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from map_reduce import maps, reducers
-from map_reduce.cli.expressions import RECORD_NAMES, Inline, is_lambda, uses_names
+from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation, is_lambda, uses_names
 from map_reduce.errors import FunctionError, did_you_mean
 
 READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
@@ -43,6 +43,8 @@ PATTERN = re.compile(r"""^((?:matches|groups)\(\s*(?:pattern\s*=\s*)?)(?=["'])""
 PERCENTILE = re.compile(r"p(100|\d\d?(?:\.\d+)?)")
 REFERENCE = re.compile(r"(?:.+\.py|[\w.-]+):[^:]+", re.DOTALL)
 
+PLAIN = Notation()
+
 PARAMETERS = {
     "reduce": ("key", "values"),
     "combine": ("key", "values"),
@@ -53,7 +55,7 @@ PARAMETERS = {
 
 
 def load_functions(
-    texts: Mapping[str, str], separator: str | None = None
+    texts: Mapping[str, str], notation: Notation = PLAIN
 ) -> dict[str, Callable[..., Any]]:
     """Return the functions of a job, by their roles: see :func:`load_function`.
 
@@ -61,7 +63,7 @@ def load_functions(
         FunctionError: as there; or the name is a ready-made map function and also a function in a
             file that another role names, so it is ambiguous.
     """
-    functions = {role: load_function(text, role, separator) for role, text in texts.items()}
+    functions = {role: load_function(text, role, notation) for role, text in texts.items()}
     name = texts.get("map", "")
     references = (part for text in texts.values() for part in split_reducers(text))
     for source in (text.rpartition(":")[0] for text in references if REFERENCE.fullmatch(text)):
@@ -73,25 +75,25 @@ def load_functions(
     return functions
 
 
-def load_function(text: str, role: str, separator: str | None = None) -> Callable[..., Any]:
+def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[..., Any]:
     """Return the function that ``jobs.py:count`` or ``package.module:count`` names, or that of an
     expression or a lambda. For map and reduce it can also be a ready-made one, such as
     ``fields(7)``, ``sum`` or ``top(3)``; for reduce also several, such as ``count,p95``.
 
     Args:
-        separator: the text between the fields of a line.
+        notation: how the fields and numbers of the input are written.
 
     Raises:
         FunctionError: there is no such file, module or name, or loading it failed.
     """
     if role == "reduce" and len(parts := split_reducers(text)) > 1:
         return reducers.as_reducer({part: load_function(part, role) for part in parts})
-    if role in READY_MADE and (ready := _ready_made(text, role, separator)) is not None:
+    if role in READY_MADE and (ready := _ready_made(text, role, notation)) is not None:
         return ready
     if REFERENCE.fullmatch(text):
         return _load_reference(text, role)
     if is_lambda(text) or uses_names(text, PARAMETERS.get(role, RECORD_NAMES)):
-        return _load_inline(text, role, separator)
+        return _load_inline(text, role, notation)
     problem = f"--{role} {text!r}: write FILE.py:NAME or MODULE:NAME"
     problem += f", an expression of {', '.join(PARAMETERS.get(role, ('line', 'f', 'row')))}"
     if role in READY_MADE:
@@ -100,14 +102,14 @@ def load_function(text: str, role: str, separator: str | None = None) -> Callabl
     raise FunctionError(problem)
 
 
-def load_record_function(text: str, flag: str, separator: str | None) -> Callable[[Any], Any]:
+def load_record_function(text: str, flag: str, notation: Notation) -> Callable[[Any], Any]:
     """Return a function of one record: an expression, a lambda, or ``jobs.py:name``.
 
     Raises as :func:`load_function`.
     """
     if REFERENCE.fullmatch(text):
         return _load_reference(text, flag)
-    return _load_inline(text, flag, separator)
+    return _load_inline(text, flag, notation)
 
 
 def split_reducers(text: str) -> list[str]:
@@ -124,9 +126,9 @@ def split_reducers(text: str) -> list[str]:
     return [part.strip() for part in parts]
 
 
-def _load_inline(text: str, role: str, separator: str | None) -> Inline:
+def _load_inline(text: str, role: str, notation: Notation) -> Inline:
     wanted = PARAMETERS.get(role, ("line",))
-    function = Inline(text, role, PARAMETERS.get(role, ()), separator)
+    function = Inline(text, role, PARAMETERS.get(role, ()), notation)
     allowed = (1, 2) if role == "map" else (len(wanted),)
     if is_lambda(text) and len(function.parameters) not in allowed:
         raise FunctionError(f"--{role} {text!r}: begin it with lambda {', '.join(wanted)}:")
@@ -174,7 +176,7 @@ def load_exception(text: str) -> type[BaseException]:
     return found
 
 
-def _ready_made(text: str, role: str, separator: str | None) -> Callable[..., Any] | None:
+def _ready_made(text: str, role: str, notation: Notation) -> Callable[..., Any] | None:
     """Return the ready-made function; None if there is none for this name and these arguments."""
     module, names = READY_MADE[role]
     if role == "reduce" and (percentile := PERCENTILE.fullmatch(text)):
@@ -197,8 +199,10 @@ def _ready_made(text: str, role: str, separator: str | None) -> Callable[..., An
             f"{example}, and put the whole argument into the other kind of quotes for the shell; "
             "for your own function write FILE.py:NAME or MODULE:NAME"
         ) from None
-    if call[1] == "fields" and separator is not None and len(arguments) < 2:
-        keywords.setdefault("separator", separator)
+    if call[1] == "fields" and len(arguments) < 2:
+        keywords.setdefault("separator", notation.separator)
+    if call[1] == "fields" and "number" in keywords:
+        keywords.setdefault("decimal", notation.decimal)
     try:
         return getattr(module, call[1])(*arguments, **keywords)  # type: ignore[no-any-return]
     except TypeError as error:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from map_reduce import maps, reducers
 from map_reduce.calls import is_async
 from map_reduce.cli import query_steps as steps
-from map_reduce.cli.expressions import RECORD_NAMES, Inline
+from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
 from map_reduce.cli.functions import load_functions, load_record_function, split_reducers
 from map_reduce.cli.tables import Layout
 from map_reduce.errors import ConfigError
@@ -47,22 +47,22 @@ class Query:
         FunctionError: a function cannot be loaded.
     """
 
-    def __init__(self, options: argparse.Namespace, separator: str | None) -> None:
+    def __init__(self, options: argparse.Namespace, notation: Notation) -> None:
         _check_flags(options)
         self._options = options
         texts = {role: getattr(options, role) for role in ("map", "reduce", "combine", "by")}
         texts["sort-values"] = options.sort_values
         given = {role: text for role, text in texts.items() if text}
-        self.functions: dict[str, Any] = load_functions(given, separator)
+        self.functions: dict[str, Any] = load_functions(given, notation)
         self._map = self.functions.get("map")
         self._reduce = self.functions.get("reduce")
         self._reducer_names = split_reducers(options.reduce) if options.reduce else []
         self._reducers: Mapping[str, Any] = getattr(self._reduce, "parts", {"": self._reduce})
         if isinstance(self._map, maps.Fields):
-            separator = self._map.separator
-        self._separator = separator
+            notation = notation._replace(separator=self._map.separator)
+        self._notation = notation
         self._filters = [
-            load_record_function(text, "where", separator) for text in options.where or ()
+            load_record_function(text, "where", notation) for text in options.where or ()
         ]
         self._key = self._load_columns(options.key, "key")
         self._value = self._load_columns(options.value, "value")
@@ -104,8 +104,7 @@ class Query:
     @property
     def column_names(self) -> list[str]:
         """The names of the columns that ``fields``, ``--key`` and ``--value`` ask for."""
-        picked = (part.all for part in self._record_functions if isinstance(part, maps.Fields))
-        return [field for fields in picked for field in fields if isinstance(field, str)]
+        return [name for part in self._record_functions for name in maps.column_names(part)]
 
     @property
     def splits_lines(self) -> bool:
@@ -142,7 +141,7 @@ class Query:
                 items = items.flat_map(convert)
             items = items.reduce_by_key(self._reduce, self.functions.get("combine"))
         elif self._options.top is not None:
-            items = items.map(steps.counted_pair).flat_map(steps.with_number_or_text)
+            items = items.map(steps.counted_pair).flat_map(steps.WithNumber(self._notation.to_number_or_text))
         if self._options.sort:
             return items.sort(None if self.layout.value_names is None else 0)
         return items
@@ -214,28 +213,28 @@ class Query:
         names = [name.strip() for name in text.split(",")]
         is_expression = any(re.split(r"[ .-]", name)[0] in RECORD_NAMES for name in names)
         if is_expression or not _COLUMNS.fullmatch(text):
-            return load_record_function(text, flag, self._separator)
+            return load_record_function(text, flag, self._notation)
         columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
         if flag == "key":
-            return maps.fields(columns if len(columns) > 1 else columns[0], self._separator)
+            return maps.fields(columns if len(columns) > 1 else columns[0], self._notation.separator)
         if len(columns) > 1:
             raise ConfigError(f"--value takes one column, but got {text!r}; run each by itself")
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
         if self._choose_conversion() or (self._reduce is None and self._options.top is not None):
-            return maps.fields(key, self._separator, number=value)
-        return maps.fields(key, self._separator, value=value)
+            return maps.fields(key, self._notation.separator, number=value, decimal=self._notation.decimal)
+        return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:
         """Return the step that makes values numbers, if a reducer needs that."""
         ready = [part for part in self._reducers.values() if isinstance(part, reducers.Reducer)]
         if any(part in _CALCULATING or isinstance(part, Quantile) for part in ready):
-            return steps.with_number
+            return steps.WithNumber(self._notation.to_number)
         names = {part.name.partition("(")[0] for part in ready}
         names.update(*(part.names for part in self._reducers.values() if isinstance(part, Inline)))
         if not names.isdisjoint(_COMPARING):
-            return steps.with_number_or_text
+            return steps.WithNumber(self._notation.to_number_or_text)
         return None
 
     def _choose_layout(self) -> Layout:

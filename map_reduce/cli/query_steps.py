@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.expressions import MISSING, num, num_or_text
+from map_reduce.cli.expressions import MISSING
 from map_reduce.counters import origin
 
 NO_KEY = ()
@@ -115,14 +115,15 @@ def value_of(pair: Any) -> Any:
     return pair[1]
 
 
-def with_number(pair: Any) -> list[tuple[Any, Any]]:
-    """Give the pair with its value as a number, or nothing if the value is missing."""
-    return [] if _is_missing(pair[1]) else [(pair[0], num(pair[1]))]
+@dataclass(frozen=True)
+class WithNumber:
+    """Gives a pair with its value converted, or nothing if the value is missing."""
 
+    convert: Callable[[Any], Any]
 
-def with_number_or_text(pair: Any) -> list[tuple[Any, Any]]:
-    """Do as :func:`with_number`, but keep a text that is no number."""
-    return [] if _is_missing(pair[1]) else [(pair[0], num_or_text(pair[1]))]
+    def __call__(self, pair: Any) -> list[tuple[Any, Any]]:
+        key, value = pair
+        return [] if _is_missing(value) else [(key, self.convert(value))]
 
 
 def _is_missing(value: Any) -> bool:

@@ -137,8 +137,16 @@ def _add_input(add: Any) -> None:
     add(
         "--encoding",
         action=StoreOnce,
-        default="utf-8",
-        help="encoding of the files (default utf-8)",
+        help="encoding of the files (default utf-8; for CSV also cp1252)",
+    )
+    add("--decimal", action=StoreOnce, metavar="SIGN", help="the decimal mark of numbers: . or ,")
+    add("--sheet", action=StoreOnce, metavar="NAME", help="the sheet of Excel files to read")
+    add("--array", action=StoreOnce, metavar="KEY", help="the array to read in a JSON object")
+    add(
+        "--members",
+        action=StoreOnce,
+        metavar="PATTERN",
+        help="the files to read in archives, such as '*.csv'",
     )
     add(
         "--begin",

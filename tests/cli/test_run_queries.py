@@ -31,6 +31,7 @@ def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.log").write_text("/a 200 981\n/b 500 7\n/a 200 8982\n/a 500 -\n")
     Path("t.csv").write_text('city,amount\n"Rome,\n""IT""",10\nOslo,20\nOslo,3\n')
+    Path("de.csv").write_text("k;n\na;7,5\nb;1.200\n")
     Path("shell_jobs.py").write_text(JOBS)
 
 
@@ -59,6 +60,7 @@ def files(tmp_path, monkeypatch):
         ("a.log --where 'f[2] > 200' --map shell_jobs.py:awaited --retry 2", "/b\t1\n/a\t3\n"),
         ("a.log --map 'f[2]' --concurrency 2 --head 2", "200\n500\n"),
         ("a.log --map 'int(f[3])' --reduce sum --on-bad-record skip:1", "9970\n"),
+        ("de.csv --where 'row[\"k\"]' --value n --reduce sum", "1207.5\n"),
         ("t.csv --reduce count", "3\n"),
         ("t.csv --where 'row[\"amount\"] < 5'", '{"city": "Oslo", "amount": "3"}\n'),
         ("t.csv --map 'fields(\"city\")' --reduce count --sort", 'Oslo\t2\nRome,\\n"IT"\t1\n'),
@@ -113,6 +115,7 @@ def test_bad_records_of_a_preview_are_saved(shell):
     [
         ("a.log", "--where '$2 = 500 && $3 > 1'", 1, "write (.*)", "/b 500 7\n"),
         ("t.csv --reduce count", "--where '$city == \"Oslo\"'", 1, "write (.*)", "2\n"),
+        ("de.csv --where 'row[\"n\"] > 7' -g k", "", 1, "with (--decimal ,)", "a\nb\n"),
         ("a.log --total", "", 2, "such as (.*)", "4\n"),
         ("a.log --map 'int(f[3])' --head 9", "", 1, "out: (.*)", "981\n7\n8982\n"),
         ("a.log --map 'int(f[3])' --reduce max", "", 1, "out: (.*)", "8982\n"),
