@@ -52,7 +52,7 @@ def release_job(options: argparse.Namespace) -> int:
 
 def fetch_results(options: argparse.Namespace) -> int:
     """Wait for a job, then print or save its results."""
-    prepare_output(options.output, options.format, options.top, options.by)
+    prepare_output(options.output, options.format, options.top, options.by, options.write_header)
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)
@@ -61,9 +61,9 @@ def fetch_results(options: argparse.Namespace) -> int:
             layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
             Printer(style, layout, options.top).print(job.stream())
         elif isinstance(job, JobHandle):
-            job.save(options.output, options.format or "", by=by)
+            job.save(options.output, options.format or "", by=by, header=options.write_header)
         elif by is None:
-            job.save(options.output, options.format or "")
+            job.save(options.output, options.format or "", header=options.write_header)
         else:
             raise ConfigError(
                 f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "

@@ -22,7 +22,13 @@ from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.writers.formats import check_format, unwritable_error, unwritable_item_error
+from map_reduce.writers.formats import (
+    Header,
+    check_format,
+    check_header,
+    unwritable_error,
+    unwritable_item_error,
+)
 from map_reduce.writers.values import json_encoder
 
 SKIP_ADVICE = "To leave up to ten such records and keys out: --on-bad-record skip:10"
@@ -31,7 +37,11 @@ _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
 
 
 def prepare_output(
-    folder: str | None, format: str | None, top: int | None, by: str | None = None
+    folder: str | None,
+    format: str | None,
+    top: int | None,
+    by: str | None = None,
+    header: Header = None,
 ) -> None:
     """Check the flags for the output before the job begins.
 
@@ -52,6 +62,9 @@ def prepare_output(
                 "as lines of text, or as --csv, --tsv or --json says",
                 file=sys.stderr,
             )
+    if header and folder is None:
+        raise ConfigError("--write-header is for saved files: add --output FOLDER --format csv")
+    check_header(header, format or "csv")  # without a format, that of the job counts
     if folder is not None:
         open_destination(folder).check()
     elif by is not None:

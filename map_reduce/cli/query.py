@@ -141,7 +141,9 @@ class Query:
                 items = items.flat_map(convert)
             items = items.reduce_by_key(self._reduce, self.functions.get("combine"))
         elif self._options.top is not None:
-            items = items.map(steps.counted_pair).flat_map(steps.WithNumber(self._notation.to_number_or_text))
+            items = items.map(steps.counted_pair).flat_map(
+                steps.WithNumber(self._notation.to_number_or_text)
+            )
         if self._options.sort:
             return items.sort(None if self.layout.value_names is None else 0)
         return items
@@ -216,14 +218,18 @@ class Query:
             return load_record_function(text, flag, self._notation)
         columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
         if flag == "key":
-            return maps.fields(columns if len(columns) > 1 else columns[0], self._notation.separator)
+            return maps.fields(
+                columns if len(columns) > 1 else columns[0], self._notation.separator
+            )
         if len(columns) > 1:
             raise ConfigError(f"--value takes one column, but got {text!r}; run each by itself")
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
         if self._choose_conversion() or (self._reduce is None and self._options.top is not None):
-            return maps.fields(key, self._notation.separator, number=value, decimal=self._notation.decimal)
+            return maps.fields(
+                key, self._notation.separator, number=value, decimal=self._notation.decimal
+            )
         return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:

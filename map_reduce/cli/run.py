@@ -67,7 +67,9 @@ def run_job(options: argparse.Namespace) -> int:
         return 0
     query = load_query(options)
     _check_query_flags(options, query)
-    prepare_output(options.output, options.format, options.top, options.by)
+    if options.write_header:
+        options.format = options.format or "csv"
+    prepare_output(options.output, options.format, options.top, options.by, options.write_header)
     printer = Printer(
         choose_style(options), query.layout, options.top, options.head, query.has_several_reducers
     )
@@ -198,9 +200,10 @@ def _follow(
             first = list(islice(results, 1)) or query.results_of_no_records()
             printer.print(chain(first, results))
         elif isinstance(job, JobHandle):
-            job.save(options.output, options.format or "", by=query.functions.get("by"))
+            by = query.functions.get("by")
+            job.save(options.output, options.format or "", by=by, header=options.write_header)
         else:
-            job.save(options.output)
+            job.save(options.output, header=options.write_header)
     except (MapError, ReduceError) as error:
         print(f"map-reduce: {error}", file=sys.stderr)
         if options.on_bad_record == "fail":
