@@ -90,7 +90,7 @@ def groups(
     *,
     value: Field | None = None,
     number: Field | None = None,
-) -> Groups:
+) -> MatchedGroups:
     """Return a map function that gives a pair for each match of a pattern in a line.
 
     By default a single group is the key, with the value 1. Of several groups, the last is the value
@@ -104,7 +104,7 @@ def groups(
     Raises:
         FunctionError: the pattern is no regular expression, or it has no such group.
     """
-    return Groups(pattern, key, value, number)
+    return MatchedGroups(pattern, key, value, number)
 
 
 def fields(
@@ -180,7 +180,7 @@ class Matches(_ConfiguredMap):
         return [(line, 1)] if self.pattern.search(line) else []
 
 
-class Groups(_ConfiguredMap):
+class MatchedGroups(_ConfiguredMap):
     """The map function that :func:`groups` returns.
 
     Attributes:

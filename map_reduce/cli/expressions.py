@@ -95,12 +95,12 @@ class Inline:
         self.__name__ = self.__qualname__ = text
         whole = self.tree = _parse(text, flag)
         self.names = _free_names(whole)
-        self.parameters = parameters
+        self.parameters = given = parameters
         if isinstance(whole, ast.Lambda):
             self.tree, given = whole.body, ()
             self.parameters = tuple(argument.arg for argument in whole.args.args)
             source = ast.unparse(whole)
-        elif given := parameters:
+        elif parameters:
             source = f"lambda {', '.join(parameters)}: ({ast.unparse(whole)})"
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))

@@ -41,7 +41,7 @@ READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
 CALL = re.compile(r"(\w+)\(.*\)", re.DOTALL)
 PATTERN = re.compile(r"""^((?:matches|groups)\(\s*(?:pattern\s*=\s*)?)(?=["'])""")
 PERCENTILE = re.compile(r"p(100|\d\d?(?:\.\d+)?)")
-REFERENCE = re.compile(r"(?:.+\.py|[\w.-]+):[^:]+", re.DOTALL)
+REFERENCE = re.compile(r"(?!lambda:)(?:.+\.py|[\w.-]+):\w+")
 
 PLAIN = Notation()
 
@@ -87,7 +87,9 @@ def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[
         FunctionError: there is no such file, module or name, or loading it failed.
     """
     if role == "reduce" and len(parts := split_reducers(text)) > 1:
-        return reducers.as_reducer({part: load_function(part, role) for part in parts})
+        several: Mapping[str, Any] = {part: load_function(part, role) for part in parts}
+        combined: Callable[..., Any] = reducers.as_reducer(several)
+        return combined
     if role in READY_MADE and (ready := _ready_made(text, role, notation)) is not None:
         return ready
     if REFERENCE.fullmatch(text):

@@ -159,7 +159,7 @@ class Query:
 
     @property
     def _has_groups(self) -> bool:
-        return isinstance(self._map, maps.Groups)
+        return isinstance(self._map, maps.MatchedGroups)
 
     @property
     def _has_values_as_text(self) -> bool:
@@ -167,7 +167,7 @@ class Query:
 
     @property
     def _map_has_values(self) -> bool:
-        if isinstance(self._map, maps.Fields | maps.Groups):
+        if isinstance(self._map, maps.Fields | maps.MatchedGroups):
             return self._map.value is not None
         return not maps.is_ready_made(self._map)
 
@@ -252,7 +252,7 @@ class Query:
                 names, value_name = names[:-1], names[-1]
         elif self._value is not None:
             value_name = _name_keys(self._value)[0]
-        elif isinstance(function, maps.Fields | maps.Groups) and function.value is not None:
+        elif isinstance(function, maps.Fields | maps.MatchedGroups) and function.value is not None:
             value_name = _name_field(function.value, function)
         elif self._map is not None and self._map_has_values:
             value_name = "value"
@@ -300,7 +300,7 @@ def _take_half(records: Pipeline[Any], function: Any, half: int) -> Pipeline[Any
 
 
 def _name_keys(function: Function) -> tuple[str, ...]:
-    if isinstance(function, maps.Fields | maps.Groups):
+    if isinstance(function, maps.Fields | maps.MatchedGroups):
         return tuple(_name_field(field, function) for field in function.fields)
     if isinstance(function, Inline) and len(function.parameters) < 2:
         return function.name_results()
@@ -312,7 +312,7 @@ def _name_keys(function: Function) -> tuple[str, ...]:
 def _name_field(field: int | str, function: Function) -> str:
     if isinstance(field, str):
         return field
-    if isinstance(function, maps.Groups):
+    if isinstance(function, maps.MatchedGroups):
         names = {number: name for name, number in function.pattern.groupindex.items()}
         return names.get(field, f"group{field}")
     return f"f{field}"

@@ -12,7 +12,7 @@ from itertools import islice
 from numbers import Number
 from typing import Any
 
-from map_reduce.writers.item_columns import fields_of
+from map_reduce.writers.fields import fields_of
 from map_reduce.writers.values import json_encoder
 
 ROWS_AT_A_TIME = 1 << 12

@@ -42,7 +42,7 @@ def _name_argument(argument: Any) -> str:
         return _name_argument(argument.func)
     if isinstance(argument, dict | tuple):
         return ", ".join(map(repr, argument))
-    if isinstance(argument, maps.Fields | maps.Groups | maps.Matches):
+    if isinstance(argument, maps.Fields | maps.MatchedGroups | maps.Matches):
         return argument.__qualname__
     if callable(argument):
         name = getattr(argument, "__name__", None) or getattr(argument, "name", None)

@@ -16,6 +16,8 @@ from map_reduce.cli.functions import READY_MADE, load_function
 from map_reduce.cli.parser import build_parser
 from map_reduce.cli.run_flags import EXAMPLES
 
+pytestmark = pytest.mark.long
+
 JOBS = """
 def numbered(n, line):
     yield line.split()[0], n
@@ -38,7 +40,7 @@ def files(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ("a.log --head 1", "/a 200 981\n"),
+        ("a.log --where '\"x.py:y\" not in line' --head 1", "/a 200 981\n"),
         ("a.log --where 'f[2] == 500' --where 'f[3] > 5'", "/b 500 7\n"),
         ("a.log --where 'f[2] in (500, 503)' --map 'fields(1)'", "/b\n/a\n"),
         ("a.log --where shell_jobs.py:failed --reduce count --json", "2\n"),
