@@ -163,7 +163,9 @@ class Query:
 
     @property
     def _has_values_as_text(self) -> bool:
-        return self._gives_items or self._has_groups or isinstance(self._value, Inline)
+        if self._map is not None:
+            return self._gives_items or self._has_groups
+        return isinstance(self._value, Inline) or (self._key is None and self._value is None)
 
     @property
     def _map_has_values(self) -> bool:
@@ -290,7 +292,7 @@ def _half(function: Any, half: int) -> Function:
     """Return a function that gives the keys (0) or the values (1) of a record."""
     if isinstance(function, maps.Fields):
         return steps.HalfOfPairs(function, half)
-    return steps.ItemsOf(function)
+    return steps.ItemsOf(function, keeps_none=half == 0)
 
 
 def _take_half(records: Pipeline[Any], function: Any, half: int) -> Pipeline[Any]:

@@ -39,6 +39,8 @@ class ItemsOf:
     """Gives the items of an expression: none for None, and several for a list or an iterator."""
 
     function: Callable[[Any], Any]
+    keeps_none: bool = False
+    """Whether None is an item too, as it is among keys."""
 
     @property
     def name(self) -> str:
@@ -47,7 +49,7 @@ class ItemsOf:
 
     def __call__(self, record: Any) -> Any:
         result = self.function(record)
-        if result is None:
+        if result is None and not self.keeps_none:
             return []
         return result if isinstance(result, list | Iterator) else [result]
 

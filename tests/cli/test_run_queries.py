@@ -34,6 +34,7 @@ def files(tmp_path, monkeypatch):
     Path("a.log").write_text("/a 200 981\n/b 500 7\n/a 200 8982\n/a 500 -\n")
     Path("t.csv").write_text('city,amount\n"Rome,\n""IT""",10\nOslo,20\nOslo,3\n')
     Path("de.csv").write_text("k;n\na;7,5\nb;1.200\n")
+    Path("n.txt").write_text("9\n10\n")
     Path("shell_jobs.py").write_text(JOBS)
 
 
@@ -63,6 +64,8 @@ def files(tmp_path, monkeypatch):
         ("a.log --map 'f[2]' --concurrency 2 --head 2", "200\n500\n"),
         ("a.log --map 'int(f[3])' --reduce sum --on-bad-record skip:1", "9970\n"),
         ("de.csv --where 'row[\"k\"]' --value n --reduce sum", "1207.5\n"),
+        ("n.txt --reduce max,sum", "10\t19\n"),
+        ("n.txt --key 'line if f[1] > 9 else None' --reduce count --sort", "\t1\n10\t1\n"),
         ("t.csv --reduce count", "3\n"),
         ("t.csv --where 'row[\"amount\"] < 5'", '{"city": "Oslo", "amount": "3"}\n'),
         ("t.csv --map 'fields(\"city\")' --reduce count --sort", 'Oslo\t2\nRome,\\n"IT"\t1\n'),
