@@ -8,6 +8,7 @@ python examples/embeddings.py
 
 import sys
 from importlib.util import find_spec
+from typing import Any
 
 from map_reduce import Options, ServerInterface, per_worker
 
@@ -18,14 +19,14 @@ QUESTION = "What is the weather like at sea?"
 
 
 @per_worker
-def model():
-    from sentence_transformers import SentenceTransformer
+def model() -> Any:
+    from sentence_transformers import SentenceTransformer  # type: ignore[import-not-found]
 
     return SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
 
 
 @per_worker
-def question():
+def question() -> Any:
     return model().encode(QUESTION)
 
 

@@ -52,7 +52,7 @@ class StandIn(BaseHTTPRequestHandler):
             b"praise" if b"good" in text else b"blame" if b"poor" in text else b"neutral"
         )
 
-    def log_message(self, *_: object) -> None:
+    def log_message(self, format: str, *args: object) -> None:
         """Print nothing."""
 
 
