@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -154,7 +154,7 @@ def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> 
     total_bytes = 0
     for number, path in enumerate(files.paths, 1):
         try:
-            with _open_input(path, files) as (file, whole, stamp):
+            with open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
                     stamps[path] = stamp
                 pieces = max(
@@ -182,7 +182,7 @@ def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> 
 
 
 @contextlib.contextmanager
-def _open_input(
+def open_input(
     path: str, files: FileInput
 ) -> Iterator[tuple[OpenFile | RemoteFile, FileText, FileStamp | None]]:
     """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
@@ -221,6 +221,8 @@ def split_file(
         if packing or kind.is_scanned:
             return _split_by_scanning(whole, file, packing, processes)
         format, start, line = detect_format(first, whole.format, path)
+        if get_record_kind(format).is_scanned:
+            return _split_by_scanning(whole, file, packing, processes)
         ends = line_ends(format)
         if ends.is_stateful:
             return [whole]
@@ -338,7 +340,7 @@ def read_file_blocks(
                     else read_downloaded_texts(stored, block_bytes)
                 )
             else:
-                with _open_input(path, files) as (_, whole, _):
+                with open_input(path, files) as (_, whole, _):
                     pass
                 texts = read_text_streams(whole, block_bytes)
             for text in texts:
@@ -355,12 +357,12 @@ def read_file_blocks(
             yield UnreadFile(files.name_of(path), str(error))
 
 
-def read_split_blocks(split: FileText, block_bytes: int) -> Iterator[TextBlock]:
+def read_split_blocks(split: FileText, block_bytes: int) -> Generator[TextBlock, None, None]:
     """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
     return _to_blocks(read_text_streams(split, block_bytes))
 
 
-def _to_blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:
+def _to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
     for path, format, start, number, pieces, packed in texts:
         lines = Lines(path, format, start, packed=packed)
         kind = get_record_kind(format)
@@ -386,7 +388,7 @@ def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[Tex
     total = files.size_bytes
     is_line = get_record_kind(files.format).unit
     for path in files.paths[:: -(-len(files.paths) // places) or 1]:
-        with _open_input(path, files) as (file, whole, _):
+        with open_input(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
             if is_line:
                 parts = split_file(whole, file, [1] * share, numbered=False) if whole.end else []

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.item_splits import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -33,6 +34,7 @@ from map_reduce.util.lazy import LazyModule
 if TYPE_CHECKING:
     from map_reduce.client.inputs import (
         file_splits,
+        part_notices,
         reservoir,
         stable_files,
         stable_items,
@@ -46,6 +48,7 @@ else:  # only for files, and for jobs that sort or have a cache
     stable_files = LazyModule("map_reduce.client.inputs.stable_files")
     stable_items = LazyModule("map_reduce.client.inputs.stable_items")
     stored_contents = LazyModule("map_reduce.client.inputs.stored_contents")
+    part_notices = LazyModule("map_reduce.client.inputs.part_notices")
     reservoir = LazyModule("map_reduce.client.inputs.reservoir")
     file_splits = LazyModule("map_reduce.client.inputs.file_splits")
     table_warnings = LazyModule("map_reduce.client.inputs.table_warnings")
@@ -120,6 +123,8 @@ class InputSplitter:
         if not isinstance(source, FileInput):
             return source
         _check_table_rows(source)
+        if source.format.rows.kind in ("array", "workbook"):
+            part_notices.tell_chosen_part(self._access, source)
         if not source.pipes:
             return source
         self._access.expect_work()
@@ -226,6 +231,8 @@ class InputSplitter:
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
+                if lasting or files.pipes:  # other files were looked at when the job began
+                    tell_recognised(self._access, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
                     contents.append(stable_files.describe_block(block))
