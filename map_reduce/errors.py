@@ -167,6 +167,9 @@ class ClusterError(MapReduceError):
 class NoNodeError(ClusterError):
     """No node answers at the address."""
 
+    untrusted = False
+    """Whether a node is running there, but its credentials or ours are not accepted."""
+
 
 class Unreachable(ClusterError):
     """No reply within the deadline. The request may or may not have been carried out."""

@@ -22,7 +22,8 @@ from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
-from map_reduce.client.cluster.findings import EXIT_STATUSES, diagnose_ring
+from map_reduce.client.cluster.findings import EXIT_STATUSES
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
@@ -41,25 +42,36 @@ OPEN_FILES_MIN = 1024
 
 
 class CheckResult(NamedTuple):
-    """The result of one check. With ``status`` 0 all is well, and there is no ``advice``."""
+    """The result of one check. With ``status`` 0 all is well, and there is no ``advice``.
+
+    A note is no problem, but no good news either.
+    """
 
     text: str
     status: int = 0
     advice: str = ""
+    is_note: bool = False
 
     def __str__(self) -> str:
         if not self.status:
-            return f"  ok     {self.text}"
+            return f"  {'note' if self.is_note else 'ok':<7}{self.text}"
         return f"  WRONG  {self.text}" + (f"\n         do: {self.advice}" if self.advice else "")
 
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     """Return the text to print and the exit status: the lowest of all problems, or 0."""
     machine, cluster = [*_check_machine(certs)], [*_check_cluster(address, certs)]
-    lines = ["this machine", *map(str, machine), "", "the cluster", *map(str, cluster)]
+    sections = {"the cluster": cluster, "this machine": machine}
+    lines = []
+    for heading, results in sorted(sections.items(), key=lambda item: _all_pass(item[1])):
+        lines += [heading, *map(str, sorted(results, key=lambda result: not result.status)), ""]
     problems = [line.status for line in (*machine, *cluster) if line.status]
-    lines += ["", f"{len(problems)} to fix" if problems else "no problems"]
+    lines.append(f"{len(problems)} to fix" if problems else "no problems")
     return "\n".join(lines), min(problems, default=0)
+
+
+def _all_pass(results: list[CheckResult]) -> bool:
+    return not any(result.status for result in results)
 
 
 def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
@@ -69,7 +81,8 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
         yield CheckResult(
-            f"jobs run without the compiled part; for up to three times the speed, {advice}"
+            f"jobs run without the compiled part; for up to three times the speed, {advice}",
+            is_note=True,
         )
     try:
         config = NodeConfig.from_environment()
@@ -156,7 +169,7 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
         report = ring_report(address, certs)
     except NoNodeError as error:
         advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
-        yield CheckResult(str(error), EXIT_STATUSES["ring"], advice)
+        yield CheckResult(str(error), EXIT_STATUSES["ring"], "" if error.untrusted else advice)
     except ClusterError as error:
         yield CheckResult(str(error), EXIT_STATUSES["ring"])
     except ConfigError as error:
@@ -168,7 +181,7 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
 def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     size = len(report.census.ring())
     yield CheckResult(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
-    for finding in diagnose_ring(report):
+    for finding in ClusterHealth.of_ring(report).problems:
         yield CheckResult(
             f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
         )
@@ -181,7 +194,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         text = f"the nodes run different versions: {', '.join(sorted(versions))}"
         yield CheckResult(text, 1, "finish the upgrade, one node after another")
     if size in SMALL_RING_WARNINGS:
-        yield CheckResult(SMALL_RING_WARNINGS[size])
+        yield CheckResult(SMALL_RING_WARNINGS[size], is_note=True)
 
 
 def diagnose(options: argparse.Namespace) -> int:

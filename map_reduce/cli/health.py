@@ -7,19 +7,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 import threading
 import time
-from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
 
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.cluster.findings import (
-    EXIT_STATUSES,
-    Finding,
-    diagnose_ring,
-    format_findings,
-)
+from map_reduce.client.cluster.findings import Finding, format_findings, worst_first
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_formatting import format_ring_report, ring_report_fields
 from map_reduce.client.cluster.ring_report import ring_report
 from map_reduce.client.cluster.stop import send_admin_request
@@ -40,21 +35,6 @@ POLL_S = 1.0
 
 PING_S_MAX = 4.0
 """After this time, ping does not try again. The health check of the image allows ten seconds."""
-
-
-def exit_status(findings: Iterable[Finding]) -> int:
-    """Return the exit status: 0 if there is no problem."""
-    return min((EXIT_STATUSES[finding.word] for finding in findings), default=0)
-
-
-def _fields(findings: Sequence[Finding]) -> dict[str, Any]:
-    return {
-        "healthy": not findings,
-        "status": exit_status(findings),
-        "problems": [
-            {**finding._asdict(), "status": EXIT_STATUSES[finding.word]} for finding in findings
-        ],
-    }
 
 
 def ring(
@@ -81,23 +61,27 @@ def ring(
         raise ConfigError(f"--nodes is {nodes}; a cluster has at least 1 node")
     until_s = time.monotonic() + wait_s
     pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+    announced = ""
     while True:
         left_s = until_s - time.monotonic()
         try:
             report = ring_report(address, certs)
-        except NoNodeError:
+        except NoNodeError as error:
             if left_s <= 0:
                 raise
+            obstacle = str(error)
         else:
-            findings = diagnose_ring(report, nodes, complete=wait_s > 0)
-            if not findings or left_s <= 0:
+            health = ClusterHealth.of_ring(report, nodes, complete=wait_s > 0)
+            if health.healthy or left_s <= 0:
                 break
+            obstacle = health.problems[0].description
+        if obstacle != announced and (not as_json or sys.stderr.isatty()):
+            print(f"map-reduce: waiting up to {left_s:.0f} s: {obstacle}", file=sys.stderr)
+            announced = obstacle
         pause.wait(min(POLL_S, max(0.0, left_s)))
     if as_json:
-        return json.dumps(ring_report_fields(report) | _fields(findings), indent=1), exit_status(
-            findings
-        )
-    return format_ring_report(report, findings), exit_status(findings)
+        return json.dumps(ring_report_fields(report) | health.as_dict(), indent=1), health.status
+    return format_ring_report(report, health), health.status
 
 
 def accept(address: str | None, certs: Path | None) -> str:
@@ -139,9 +123,10 @@ def ping(
         if not as_json:
             raise
         text, findings = "", [Finding("ring", address, str(error))]
+    health = ClusterHealth(tuple(findings))
     if as_json:
-        return json.dumps({"address": address} | _fields(findings), indent=1), exit_status(findings)
-    return "\n".join([text, *format_findings(findings)]), exit_status(findings)
+        return json.dumps({"address": address} | health.as_dict(), indent=1), health.status
+    return "\n".join([text, *format_findings(findings)]), health.status
 
 
 def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
@@ -151,11 +136,9 @@ def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, li
             return f"{address} answers", []
         node = Address.parse(address)
         node_status = access.peers.request(node, GetNode(), NodeStatus)
-        findings = [
+        findings = worst_first(
             Finding(problem.word, address, problem.text) for problem in node_status.problems
-        ]
-        findings = [finding for finding in findings if finding.word in EXIT_STATUSES]
-        findings.sort(key=lambda finding: EXIT_STATUSES[finding.word])
+        )
         if findings and findings[0].word == "ring":
             return f"{address} answers", findings
         target = FindSuccessor(identifier_bytes(node_status.member.identifier))

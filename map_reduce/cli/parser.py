@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import VERSION
+from map_reduce.cli.command_groups import list_in_groups
 from map_reduce.cli.flags import (
     NETWORK_HOSTS_MAX,
     Parser,
@@ -71,6 +72,7 @@ def build_parser() -> Parser:
     _add_node(commands)
     _add_dashboard(commands)
     _add_certs(commands)
+    list_in_groups(parser, commands)
     return parser
 
 

@@ -8,8 +8,18 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.cluster.status import ClusterStatus, cluster_status
-from map_reduce.client.formatting import address_column_width, format_missing_nodes, format_phase
+from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.health import ClusterHealth, check_health
+from map_reduce.client.cluster.status import ClusterStatus, collect_status, usage_fields
+from map_reduce.client.formatting import (
+    address_column_width,
+    format_cluster,
+    format_missing_nodes,
+    format_phase,
+    format_size,
+    printable,
+    short_id,
+)
 from map_reduce.client.progress import format_calls, format_position, list_stages
 from map_reduce.messages import JobLine, NodeStatus
 
@@ -21,14 +31,21 @@ SMALL_RING_WARNINGS = {
 }
 
 
-def status_json(status: ClusterStatus) -> str:
-    """``{"cluster_id", "nodes": [{"address", "pid", "id", …}], "jobs": […], "silent": […]}``."""
+def _reported_health(status: ClusterStatus) -> ClusterHealth:
+    nodes = {node.member: node for node in status.nodes}
+    return ClusterHealth.of_nodes(nodes, dict.fromkeys(status.silent, ""))
+
+
+def status_json(status: ClusterStatus, health: ClusterHealth | None = None) -> str:
+    """``{"cluster_id", "nodes": [{"address", "pid", "id", …}], "jobs": […], "silent": […]}``,
+    and ``"health"`` if it is given."""
     return json.dumps(
         {
             "cluster_id": status.cluster_id,
             "nodes": [_node(node) for node in status.nodes],
             "jobs": [_job(node, job) for node in status.nodes for job in node.jobs],
             "silent": [str(member) for member in status.silent],
+            **({} if health is None else {"health": health.as_dict()}),
         },
         indent=1,
     )
@@ -50,6 +67,7 @@ def _node(node: NodeStatus) -> dict[str, Any]:
         "version": node.version,
         "up_s": round(node.up_s, 3),
         "problems": [{"word": word.word, "text": word.text} for word in node.problems],
+        **usage_fields(node),
     }
 
 
@@ -70,10 +88,10 @@ def _job(node: NodeStatus, job: JobLine) -> dict[str, Any]:
     }
 
 
-def status_text(status: ClusterStatus) -> str:
-    """Return a table for people, and what the size of the ring means for safety."""
+def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> str:
+    """Return the problems, tables for people, and what the size of the ring means for safety."""
     size = len(status.nodes)
-    lines = [f"cluster {status.cluster_id}: {size} node{'s' if size != 1 else ''}", ""]
+    lines = [f"{format_cluster(status.cluster_id)}: {size} node{'s' if size != 1 else ''}", ""]
     width = address_column_width([*(node.member for node in status.nodes), *status.silent])
     lines.append(
         f"{'address':<{width}}{'id':<10}{'pid':>8}{'up':>9}{'busy':>8}{'blocks':>8}{'MB':>8}"
@@ -86,9 +104,8 @@ def status_text(status: ClusterStatus) -> str:
             f"{node.block_bytes / 1e6:>8.1f}"
         )
     lines += [f"{member!s:<{width}}does not answer" for member in status.silent]
-    for node in status.nodes:
-        for problem in node.problems:
-            lines.append(f"{node.member!s:<{width}}problem with {problem.word}: {problem.text}")
+    lines += ["", f"{'address':<{width}}{'processors':<14}{'memory':<21}disk"]
+    lines += [f"{node.member!s:<{width}}{_usage_text(node)}" for node in status.nodes]
     jobs = [(node, job) for node in status.nodes for job in node.jobs]
     listed = {job.job_id for _, job in jobs}
     for node in status.nodes:
@@ -98,12 +115,12 @@ def status_text(status: ClusterStatus) -> str:
                 listed.add(job.job_id)
     here = {str(node.member) for node in status.nodes}
     if jobs:
-        lines += ["", f"{'job':<34}{'name':<20}{'phase':<11}{'tasks':>10}{'records':>12}"]
+        lines += ["", f"{'job':<10}{'name':<20}{'phase':<11}{'tasks':>10}{'records':>12}"]
     for node, job in jobs:
         line = _job(node, job)
         tasks = f"{line['tasks_done']}/{line['tasks_total']}"
         lines.append(
-            f"{job.job_id[:32]:<34}{job.name[:19]:<20}{format_phase(line['phase']):<11}{tasks:>10}"
+            f"{short_id(job.job_id):<10}{printable(job.name[:19]):<20}{format_phase(line['phase']):<11}{tasks:>10}"
             f"{line['records']:>12,}"
         )
         counted = [format_position(list_stages(job.progress))] if job.progress.stages else []
@@ -117,7 +134,16 @@ def status_text(status: ClusterStatus) -> str:
             lines.append(f"    {'; '.join(counted)}")
     if size < 5:
         lines += ["", SMALL_RING_WARNINGS[min(size, 3)]]
-    return "\n".join(lines)
+    return (health or _reported_health(status)).above("\n".join(lines))
+
+
+def _usage_text(node: NodeStatus) -> str:
+    cpu = f"{node.cpu.used:.1f} of {node.cpu.total:g}" if node.cpu.total else "?"
+    memory, disk = (
+        f"{format_size(usage.used)} of {format_size(usage.total)}" if usage.total else "?"
+        for usage in (node.memory, node.disk)
+    )
+    return f"{cpu:<14}{memory:<21}{disk}"
 
 
 def _up_text(seconds: float) -> str:
@@ -129,6 +155,7 @@ def _up_text(seconds: float) -> str:
 
 def show_status(options: argparse.Namespace) -> int:
     """Print the nodes of a cluster and their jobs."""
-    status = cluster_status(options.address, options.certs_folder)
-    print(status_json(status) if options.json else status_text(status))
+    with open_cluster(options.address, options.certs_folder) as access:
+        status, health = collect_status(access), check_health(access)
+    print(status_json(status, health) if options.json else status_text(status, health))
     return 0

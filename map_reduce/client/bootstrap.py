@@ -36,10 +36,11 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
 
         try:
             access = _connect(found, address, certs)
-        except NoNodeError:
-            if found.binding:
-                raise
+        except NoNodeError as error:
+            if found.binding or (error.untrusted and (certs or found.certs_folder)):
+                raise  # with expired certificates, for example, the cluster is still there
             ignored = f"; {found.source} names a cluster, but none of its nodes answers"
+            ignored += f" ({error})" if error.untrusted else ""
         else:
             if access.python == PYTHON:
                 return access, f"using the cluster at {found.addresses[0]} ({found.source})"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable
 from datetime import datetime
@@ -10,12 +11,16 @@ from map_reduce.messages.identifiers import Member
 
 SHORT_ID_LENGTH = 8
 
-LISTED_ID_LENGTH = 12
-
 
 def short_id(job_id: str) -> str:
     """Return the beginning of an id, long enough for people to distinguish jobs."""
     return job_id[:SHORT_ID_LENGTH]
+
+
+def format_cluster(cluster_id: str) -> str:
+    """Return the name of a cluster: the one that people gave it, or the beginning of its id."""
+    is_random = re.fullmatch("[0-9a-f]{16,}", cluster_id)
+    return f"cluster {short_id(cluster_id) if is_random else printable(cluster_id)}"
 
 
 def printable(text: str) -> str:

@@ -82,7 +82,7 @@ def _cancel_all(access: Session, fallback: str) -> None:
     """Cancel all jobs of the node in this process, so that the next job has all its workers."""
     cancelled = []
     try:
-        for job in list_cluster_jobs(access):
+        for job in list_cluster_jobs(access, patient=False):
             if job.phase not in ENDED:
                 JobPoller(access, job.id, None).send(CancelJob(job.id))
                 cancelled.append(job)

@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from map_reduce import errors
     from map_reduce import job as job_api
     from map_reduce.client import handle, interrupts, launch, submission, task_output
+    from map_reduce.client.cluster import health as cluster_health
     from map_reduce.client.cluster import jobs as cluster_jobs
+    from map_reduce.client.cluster.health import ClusterHealth
     from map_reduce.client.cluster.jobs import JobInfo
     from map_reduce.client.dashboard import serving
     from map_reduce.client.dashboard.server import DashboardServer
@@ -68,6 +70,7 @@ else:
     interrupts = LazyModule("map_reduce.client.interrupts")
     launch = LazyModule("map_reduce.client.launch")
     task_output = LazyModule("map_reduce.client.task_output")
+    cluster_health = LazyModule("map_reduce.client.cluster.health")
     cluster_jobs = LazyModule("map_reduce.client.cluster.jobs")
     serving = LazyModule("map_reduce.client.dashboard.serving")
     listing = LazyModule("map_reduce.client.history.listing")
@@ -376,6 +379,14 @@ class ServerInterface:
         Jobs whose results were released are missing: see :meth:`history`.
         """
         return cluster_jobs.list_cluster_jobs(self._settled())
+
+    def health(self) -> ClusterHealth:
+        """Ask all nodes for the problems of the cluster, as ``map-reduce ring`` does.
+
+        If no node answers, that is one of the problems, and no exception.
+        """
+        self._access.check_usable()
+        return cluster_health.check_health(self._access)
 
     def dashboard(self, port: int = 0) -> str:
         """Get a link to a page about the jobs and nodes. This program serves it until it ends.

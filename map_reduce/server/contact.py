@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from map_reduce.errors import ClusterError, NoNodeError, Unreachable
+from map_reduce.errors import ClusterError, NoNodeError, NotTrusted, Unreachable
 from map_reduce.messages import Cluster, GetCluster
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
@@ -37,11 +37,12 @@ def contact_cluster(
     """
     start_s = time.monotonic()
     silent_s_max = CLUSTER_SILENT_S if silent_s_max is None else silent_s_max
-    busy = True
+    busy, untrusted = True, False
     problems: list[str] = []
+    round_s = CONNECT_TIMEOUT_S
     while busy and time.monotonic() - start_s < silent_s_max:
-        problems, busy = [], False
-        deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
+        problems, busy, untrusted = [], False, False
+        deadline_s = time.monotonic() + round_s
         for number, address in enumerate(addresses):
             share_s = (deadline_s - time.monotonic()) / (len(addresses) - number)
             try:
@@ -50,10 +51,16 @@ def contact_cluster(
                 )
             except ClusterError as error:
                 problems.append(str(error))
+                untrusted = untrusted or isinstance(error, NotTrusted)
                 busy = busy or (isinstance(error, Unreachable) and error.connected)
                 busy = busy or time.monotonic() - start_s < start_s_max
                 continue
             return address, cluster
         if busy:
+            if time.monotonic() >= deadline_s:  # under load, a handshake can need more time
+                left_s = start_s + silent_s_max - time.monotonic()
+                round_s = max(CONNECT_TIMEOUT_S, min(2 * round_s, left_s))
             time.sleep(CONNECT_RETRY_S)
-    raise NoNodeError("; ".join(problems))
+    failure = NoNodeError("; ".join(problems))
+    failure.untrusted = untrusted
+    raise failure

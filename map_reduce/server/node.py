@@ -483,7 +483,11 @@ class Node:
             for name, task in tasks.items()
         ]
         loops.append(
-            PeriodicThread("map-reduce-health", (services.health.step, lambda: HEALTH_INTERVAL_S))
+            PeriodicThread(
+                "map-reduce-health",
+                (services.health.step, lambda: HEALTH_INTERVAL_S),
+                (self._load.measure, lambda: HEALTH_INTERVAL_S),
+            )
         )
         if self.history.jobs_max:
             gossip = HistoryGossip(self.history, self.peers, lambda: self._directory.nodes)

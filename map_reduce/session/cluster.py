@@ -456,6 +456,8 @@ def connect(
     try:
         address, reply = contact_cluster(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
+        if error.untrusted:  # the message has the cure, which is not to start the node
+            raise
         raise NoNodeError(
             f"no node answers: {error}. Start it; if it is frozen, restart it; or use another "
             "address"

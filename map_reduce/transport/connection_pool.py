@@ -231,8 +231,24 @@ class ConnectionPool:
             connection.sock.close()  # not cut: the parent uses it
 
 
+CONNECT_S_MIN = 0.01
+
+
 class NotConnected(TimeoutError):
     """No process accepted the connection before the deadline."""
+
+
+def _connect_socket(sock: socket.socket, endpoint: tuple[str, int], deadline: float) -> None:
+    """Connect, even if this process is so busy that it has missed the deadline: whether the other
+    end accepts tells a busy node from one that is gone."""
+    sock.settimeout(max(CONNECT_S_MIN, deadline - time.monotonic()))
+    try:
+        sock.connect(endpoint)
+    except TimeoutError as timeout:
+        try:
+            sock.getpeername()
+        except OSError:
+            raise timeout from None
 
 
 def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.socket:
@@ -241,11 +257,7 @@ def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.so
     for host in resolver.addresses(address.host, deadline):
         sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         try:
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
-                raise TimeoutError("time limit reached")
-            sock.settimeout(left_s)
-            sock.connect((host, address.port))
+            _connect_socket(sock, (host, address.port), deadline)
             if sock.getsockname() == sock.getpeername():
                 raise ConnectionRefusedError("no program listens there")  # it connected to itself
         except OSError as error:

@@ -70,7 +70,7 @@ class DaemonThreadPool:
                 self._outstanding -= 1
 
 
-LoopTask = tuple[Callable[[], None], Callable[[], float]]
+LoopTask = tuple[Callable[[], object], Callable[[], float]]
 """A step, and a function that returns the pause after it, in seconds."""
 
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import socket
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 
 from map_reduce.blocks.health import ArcHealth, BlocksHealth
 from map_reduce.cli import health as commands
-from map_reduce.cli.health import exit_status, ping, ring
-from map_reduce.client.cluster.findings import diagnose_ring
+from map_reduce.cli.health import ping, ring
+from map_reduce.client.cluster.findings import diagnose_ring, exit_status
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.errors import ConfigError, NoNodeError
@@ -60,9 +62,24 @@ def test_a_healthy_ring_has_no_findings() -> None:
 
 
 def test_a_ring_with_a_problem_is_not_called_ideal() -> None:
-    text = format_ring_report(WELL, diagnose_ring(WELL, 3))
+    text = format_ring_report(WELL, ClusterHealth.of_ring(WELL, 3))
     assert "ideal" not in text
-    assert "problem with nodes (status 6): 2 of 3 nodes are in the ring\n  to do:" in text
+    assert text.startswith("problem with nodes (status 6): 2 of 3 nodes are in the ring\n  to do:")
+    assert "a ring of 2, NOT WHOLE" in text
+
+
+def test_the_numbers_of_the_rules_are_only_in_the_json() -> None:
+    report = replace(WELL, wrong=("R3: 2 rings instead of one",))
+    assert "2 rings instead of one" in format_ring_report(report)
+    assert "R3" not in format_ring_report(report) + format_ring_report(WELL)
+
+
+def test_waiting_says_once_what_it_waits_for(monkeypatch, capsys) -> None:
+    answers = [NoNodeError("no cluster is known"), NoNodeError("no cluster is known"), WELL]
+    monkeypatch.setattr(commands, "ring_report", mock.Mock(side_effect=answers))
+    monkeypatch.setattr(commands, "POLL_S", 0.0)
+    assert ring(None, None, wait_s=600)[1] == 0
+    assert capsys.readouterr().err.count(" s: no cluster is known\n") == 1
 
 
 def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
@@ -74,11 +91,11 @@ def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
     report = replace(WELL, nodes=sick, wrong=("R1: a rule",), flaws=flaws)
     assert list_findings(report) == [
         "problem with ring (status 1): n:3 does not answer, and 2 more",
-        "problem with records (status 3): n:2: none",
-        "problem with copies (status 4): n:2: few",
-        "problem with disk (status 5): n:2: full",
         "problem with nodes (status 6): 2 of 3",
+        "problem with records (status 3): n:2: none",
+        "problem with disk (status 5): n:2: full",
         "problem with certificates (status 7): n:1: end",
+        "problem with copies (status 4): n:2: few",
     ]
     assert exit_status(diagnose_ring(report)) == 1
     assert exit_status(diagnose_ring(replace(report, wrong=(), flaws=()))) == 3

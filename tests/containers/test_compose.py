@@ -118,4 +118,4 @@ def test_after_a_reboot_with_other_addresses_all_is_there(compose: Compose) -> N
     output = client(compose, f"{AWAIT_RING}; map-reduce fetch {job} --json; map-reduce jobs")
     results = output.splitlines()[:2]
     assert sorted(results) == ['["a", 1]', '["b", 2]']
-    assert f"\n{job[:12]}" in output
+    assert f"\n{job[:8]}" in output

@@ -221,15 +221,16 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
     assert main(["ring", "--nodes", "4", "--json", "--address", address]) == 6
     told = json.loads(capsys.readouterr().out)
     assert (told["healthy"], told["status"]) == (False, 6)
-    assert told["problems"] == [
-        {"word": "nodes", "node": "", "text": "3 of 4 nodes are in the ring", "status": 6}
-    ]
+    (problem,) = told["problems"]
+    expected = {"word": "nodes", "node": "", "text": "3 of 4 nodes are in the ring", "status": 6}
+    assert problem.items() >= expected.items()
     assert "complete with 3 nodes" in command("ring", "--accept")
     assert json.loads(command("ping", "--json")) == {
         "address": address,
         "healthy": True,
         "status": 0,
         "problems": [],
+        "seen_at_s": pytest.approx(time.time(), abs=WAIT_S),
     }
     assert command("ping", "--alive") == f"{address} answers\n"
 

@@ -58,9 +58,9 @@ class JobInfo:
     calls: CallProgress | None = None
 
 
-def list_cluster_jobs(access: Session) -> list[JobInfo]:
+def list_cluster_jobs(access: Session, *, patient: bool = True) -> list[JobInfo]:
     """Ask all nodes for their jobs; raises ClusterError if none answers."""
-    nodes, silent = fetch_node_statuses(access)
+    nodes, silent = fetch_node_statuses(access, patient=patient)
     if not nodes:
         raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
     answering = {str(member) for member in nodes}

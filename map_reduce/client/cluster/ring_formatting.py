@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
-from map_reduce.client.cluster.findings import Finding, format_findings
+from map_reduce.client.cluster.findings import without_rule
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.formatting import address_column_width
+from map_reduce.client.formatting import address_column_width, format_cluster
 from map_reduce.messages import Place
 from map_reduce.messages.identifiers import Member
 
@@ -57,14 +57,17 @@ def _member_fields(report: RingReport, place: Place) -> dict[str, Any]:
     }
 
 
-def format_ring_report(report: RingReport, findings: Sequence[Finding] = ()) -> str:
-    """Return a table and the problems. Members are numbered in ring order, and silent nodes as x1,
+def format_ring_report(report: RingReport, health: ClusterHealth | None = None) -> str:
+    """Return the problems and a table. Members are numbered in ring order, and silent nodes as x1,
     x2 and so on; the lists of successors use these numbers."""
+    health = health or ClusterHealth.of_ring(report)
     numbers = {place.member: str(n) for n, place in enumerate(report.census.places, 1)}
     numbers |= {silent.member: f"x{n}" for n, silent in enumerate(report.census.silent, 1)}
-    state = "whole" if report.whole else "NOT WHOLE"
+    state = "whole" if health.healthy else "with problems"
+    if not report.whole or any(problem.word == "nodes" for problem in health.problems):
+        state = "NOT WHOLE"
     size = len(report.census.ring())
-    lines = [f"cluster {report.cluster_id}: a ring of {size}, {state}", ""]
+    lines = [f"{format_cluster(report.cluster_id)}: a ring of {size}, {state}", ""]
     width = address_column_width(numbers)
     lines.append(
         f"{'':>4} {'address':<{width}}{'id':<10}{'arc':>6}{'keys':>8}{'short':>7}"
@@ -77,12 +80,12 @@ def format_ring_report(report: RingReport, findings: Sequence[Finding] = ()) -> 
     lines += [
         "",
         *_format_copies(report),
-        *_format_suspicions(report, numbers),
-        *_format_invariants(report),
+        *_format_suspicions(report),
+        *_format_flaws(report),
     ]
-    if report.whole and not findings:
-        lines.append("the ring is ideal")
-    return "\n".join([*lines, *format_findings(findings)])
+    if health.healthy:
+        lines.append("no problems: all nodes answer, and the ring is ideal")
+    return health.above("\n".join(lines))
 
 
 def _format_row(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:
@@ -124,38 +127,31 @@ def _format_copies(report: RingReport) -> list[str]:
     copies = min(report.replicas, len(report.health.arcs))
     if report.health.short:
         least = "" if all(arc.exact for arc in report.health.arcs) else "at least "
-        text = f"copies: {least}{report.health.short} of {blocks} blocks have fewer than {copies}"
+        text = f"data: {least}{report.health.short} of {blocks} blocks have too few copies"
     else:
-        text = f"copies: all of {blocks} blocks have {copies}"
-    lines = [text, *(f"copies: unknown: {problem}" for problem in report.health.problems)]
+        text = f"data: {blocks} blocks, each on {copies} node{'s' if copies != 1 else ''}"
+    lines = [text, *(f"data: not counted: {problem}" for problem in report.health.problems)]
     records = report.records
     if records.records:
-        text = f"records: {len(records.short)} of {records.records} have too few members"
+        text = f"records of jobs: {len(records.short)} of {records.records} have too few copies"
         if records.blocked:
-            text += f"; {len(records.blocked)} have lost a majority of their members"
+            text += f"; {len(records.blocked)} have lost most of their copies"
         lines.append(text)
     return lines
 
 
-def _format_suspicions(report: RingReport, numbers: dict[Member, str]) -> list[str]:
-    lines = []
-    for place in report.census.places:
-        for verb, members in (("suspects", place.suspects), ("takes for dead", place.dead)):
-            if members:
-                labels = " ".join(_label(member, numbers) for member in members)
-                lines.append(f"detector: {numbers[place.member]} {verb} {labels}")
-    return lines
+def _format_suspicions(report: RingReport) -> list[str]:
+    return [
+        f"{place.member} {verb} {', '.join(map(str, members))}"
+        for place in report.census.places
+        for verb, members in (("gets no answer from", place.suspects), ("has given up", place.dead))
+        if members
+    ]
 
 
-def _format_invariants(report: RingReport) -> list[str]:
-    intact = [rule for rule in ("R1", "R2", "R3", "R5") if not _breaks(report, rule)]
-    lines = [f"invariants: {' '.join(intact).replace('R3', 'R3 R4')} hold"] if intact else []
-    lines += [f"invariants: {text}" for text in report.wrong]
-    lines += [f"not ideal: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
+def _format_flaws(report: RingReport) -> list[str]:
+    lines = [f"broken: {without_rule(text)}" for text in report.wrong]
+    lines += [f"not in order: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
     if (more := len(report.flaws) - FLAWS_SHOWN_MAX) > 0:
-        lines.append(f"not ideal: {more} more; --json lists them")
+        lines.append(f"not in order: {more} more; --json lists them")
     return lines
-
-
-def _breaks(report: RingReport, rule: str) -> bool:
-    return any(text.startswith(rule) for text in report.wrong)

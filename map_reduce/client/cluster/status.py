@@ -23,8 +23,13 @@ class ClusterStatus(NamedTuple):
 def cluster_status(address: str | None, certs: str | Path | None = None) -> ClusterStatus:
     """Ask each node for its status. Raises NoNodeError, ClusterError."""
     with open_cluster(address, certs) as access:
-        nodes, silent = fetch_node_statuses(access)
-        return ClusterStatus(access.cluster_id, tuple(nodes.values()), tuple(silent))
+        return collect_status(access)
+
+
+def collect_status(access: Session) -> ClusterStatus:
+    """Ask each node of an open cluster for its status. Raises ClusterError."""
+    nodes, silent = fetch_node_statuses(access)
+    return ClusterStatus(access.cluster_id, tuple(nodes.values()), tuple(silent))
 
 
 def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
@@ -37,13 +42,19 @@ def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
     }
 
 
-def fetch_node_statuses(access: Session) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
-    """Return the status of each node, and of those that do not answer, the reason."""
+def fetch_node_statuses(
+    access: Session, *, patient: bool = True
+) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
+    """Return the status of each node, and of those that do not answer, the reason.
+
+    ``patient``: whether to wait for nodes that are busy.
+    """
+    peers = access.patient_peers if patient else access.peers
     nodes: dict[Member, NodeStatus] = {}
     silent: dict[Member, str] = {}
-    for member in access.members():
+    for member in access.with_retries(access.members) if patient else access.members():
         try:
-            nodes[member] = access.peers.request(member.address, GetNode(), NodeStatus)
+            nodes[member] = peers.request(member.address, GetNode(), NodeStatus)
         except ClusterError as error:
             silent[member] = str(error)
     return nodes, silent

@@ -17,6 +17,7 @@ from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.client.dashboard.server import DashboardServer
 from map_reduce.client.dashboard.sources import ClusterSource
+from map_reduce.client.formatting import format_cluster
 from map_reduce.errors import NoNodeError
 from map_reduce.server.status_file import current_command
 from map_reduce.session.cluster import Session
@@ -41,7 +42,7 @@ def start_dashboard(
     def command_of(job_id: str) -> str:
         return current_command() if any(job.id == job_id for job in list(started)) else ""
 
-    where = "inside this program" if access.is_embedded else f"cluster {access.cluster_id[:8]}"
+    where = "inside this program" if access.is_embedded else format_cluster(access.cluster_id)
     server = DashboardServer(ClusterSource(access, where, command_of), port=port)
     access.close_first(partial(server.close, DRAIN_S_MAX))
     return server
@@ -60,13 +61,13 @@ def serve(
         cluster = None
         try:
             access = open_cluster(address, certs)
-        except NoNodeError:
-            if address is not None or os.environ.get(ADDRESS_VARIABLE):
+        except NoNodeError as error:
+            if error.untrusted or address is not None or os.environ.get(ADDRESS_VARIABLE):
                 raise
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:
             cleanup.callback(access.close)
-            cluster = ClusterSource(access, f"cluster {access.cluster_id[:8]}")
+            cluster = ClusterSource(access, format_cluster(access.cluster_id))
         server = DashboardServer(ScriptSource(cluster), port=port, reached_by=host_names)
         cleanup.callback(server.close)
         print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")

@@ -27,7 +27,7 @@ from map_reduce.client.dashboard.views import (
     past_job_entry,
     ring_view,
 )
-from map_reduce.client.formatting import format_missing_nodes
+from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.history.logs import JobLog, LogLine
 from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import (
@@ -132,12 +132,12 @@ class NodeStatusCache:
             for known in (self.nodes, self.silent, self._asked_s):
                 for member in known.keys() - set(members):
                     del known[member]
-            start_s = time.monotonic()
+            peers, start_s = self._access.patient_peers, time.monotonic()
             for member in sorted(members, key=self._priority)[:ASKED_MAX]:
                 if time.monotonic() - start_s > ROUND_S_MAX:
                     break
                 try:
-                    node = self._access.peers.request(member.address, GetNode(), NodeStatus)
+                    node = peers.request(member.address, GetNode(), NodeStatus)
                 except ClusterError as error:
                     self.silent[member] = str(error)
                 else:
@@ -289,7 +289,7 @@ class LogTail:
 
     def __init__(self, access: Session, job_id: str) -> None:
         self._log = JobLog(access, job_id)
-        self._rest = ON_TERMINAL if access.is_embedded else f"map-reduce logs {job_id[:12]}"
+        self._rest = ON_TERMINAL if access.is_embedded else f"map-reduce logs {short_id(job_id)}"
         self._lines: list[LogLine] = []
         self._count = 0
 

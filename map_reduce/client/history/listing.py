@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import shutil
+import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -10,13 +12,14 @@ from pathlib import Path
 import msgspec
 
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.health import ClusterHealth, check_health
 from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
 from map_reduce.client.formatting import (
-    LISTED_ID_LENGTH,
     format_duration,
     format_phase,
     format_timestamp,
     printable,
+    short_id,
 )
 from map_reduce.client.history.sources import (
     ClusterHistory,
@@ -29,11 +32,15 @@ from map_reduce.client.progress import format_calls, format_position, list_stage
 from map_reduce.errors import (
     NoNodeError,
 )
-from map_reduce.messages import PastJobLine
+from map_reduce.messages import ENDED, PastJobLine
 from map_reduce.session.cluster import Session
 
 LISTED_MAX = 50
 """Ended jobs in lists for people, unless they ask for all."""
+
+NAME_WIDTH_MIN = 10
+
+COLUMN_GAP = "  "
 
 
 def past_jobs(source: HistorySource, count: float = math.inf) -> list[JobInfo]:
@@ -42,7 +49,7 @@ def past_jobs(source: HistorySource, count: float = math.inf) -> list[JobInfo]:
 
 
 def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
-    """Return the jobs that the cluster has, then those that it remembers. Raises ClusterError."""
+    """Return the running jobs, then the ended ones, the latest first. Raises ClusterError."""
     current = list_cluster_jobs(access)
     past = {info.id: info for info in past_jobs(ClusterHistory(access), len(current) + past_max)}
     jobs = []
@@ -59,7 +66,8 @@ def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
                 calls=None,
             )
         jobs.append(job)
-    return jobs + [*past.values()][: None if past_max == math.inf else int(past_max)]
+    jobs += [*past.values()][: None if past_max == math.inf else int(past_max)]
+    return sorted(jobs, key=lambda job: (job.phase in ENDED, -(job.ended_at_s or math.inf)))
 
 
 def _to_job_info(line: PastJobLine) -> JobInfo:
@@ -89,24 +97,25 @@ def format_job_list(
     The JSON lists only jobs that the cluster still has, unless a program asks for ``everything``.
     """
     past_max = math.inf if everything else 0 if as_json and not scripts else LISTED_MAX
-    note, jobs = "", []
+    note, jobs, health = "", [], ClusterHealth()
     if scripts:
         jobs = past_jobs(open_script_history(), past_max)
     else:
         try:
             access = open_cluster(address, certs)
-        except NoNodeError:
+        except NoNodeError as error:
             jobs = (
                 past_jobs(open_script_history(), past_max)
-                if no_cluster_is_named(address) and past_max
+                if no_cluster_is_named(address) and past_max and not error.untrusted
                 else []
             )
             if not jobs:
                 raise
-            note = "no cluster is known here; these jobs ran inside scripts:\n\n"
+            note = f"{error}\n\nthese jobs ran inside scripts:\n\n"
         else:
             try:
                 jobs = all_jobs(access, past_max) if past_max else list_cluster_jobs(access)
+                health = health if as_json else check_health(access)
             finally:
                 access.close()
     if as_json:
@@ -114,27 +123,48 @@ def format_job_list(
     more = ""
     if sum(not job.kept for job in jobs) == LISTED_MAX == past_max:
         more = f"\n\nonly the last {LISTED_MAX} jobs without results are listed; --all lists all"
-    return note + _format_table(jobs) + more if jobs else "no jobs"
+    width = shutil.get_terminal_size().columns
+    return health.above(note + _format_table(jobs, width) + more if jobs else "no jobs")
 
 
-def _format_table(jobs: Sequence[JobInfo]) -> str:
-    positions = [format_position(job.stages) for job in jobs]
-    heading = "pipeline" if any(positions) else ""
-    width = max(map(len, [heading, *positions])) + 2 if heading else 0
-    lines = [
-        f"{'job':<{LISTED_ID_LENGTH + 2}}{'name':<20}{'state':<11}{heading.ljust(width)}"
-        f"{'ended':<18}{'took':>8}  {'results':<9}master"
-    ]
-    for job, position in zip(jobs, positions, strict=True):
-        ended = "" if job.ended_at_s is None else format_timestamp(job.ended_at_s)
-        waits = f"  waits for {job.waits_for}" if job.waits_for else ""
-        took = format_duration(job.time_s) if job.time_s else ""
-        results = ("kept" if job.kept else "gone") if job.phase == "done" else ""
-        lines.append(
-            f"{job.id[:LISTED_ID_LENGTH]:<{LISTED_ID_LENGTH + 2}}{printable(job.name[:19]):<20}"
-            f"{format_phase(job.phase):<11}{position.ljust(width)}"
-            f"{ended:<18}{took:>8}  {results:<9}{job.master or '-'}{waits}"
-        )
-        if job.calls is not None:
-            lines.append(f"    {format_calls(job.calls)}")
+def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
+    """Return a row for each job, and details below it. Names are cut so that the rows fit."""
+    cells = [_cells(job) for job in jobs]
+    widths = {head: max(len(head), *(len(row[head]) for row in cells)) for head in cells[0]}
+    excess = sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width
+    widths["name"] = min(widths["name"], max(NAME_WIDTH_MIN, widths["name"] - excess))
+    lines = [_format_row({head: head for head in widths}, widths)]
+    for job, row in zip(jobs, cells, strict=True):
+        lines.append(_format_row(row, widths))
+        details = textwrap.wrap(_details(job), max(40, width - 4), break_on_hyphens=False)
+        lines += [f"    {line}" for line in details]
     return "\n".join(lines)
+
+
+def _cells(job: JobInfo) -> dict[str, str]:
+    return {
+        "job": short_id(job.id),
+        "name": printable(job.name),
+        "state": format_phase(job.phase),
+        "ended": "" if job.ended_at_s is None else format_timestamp(job.ended_at_s),
+        "took": format_duration(job.time_s) if job.time_s else "",
+        "results": ("kept" if job.kept else "gone") if job.phase == "done" else "",
+    }
+
+
+def _format_row(cells: dict[str, str], widths: dict[str, int]) -> str:
+    fitted = []
+    for head, width in widths.items():
+        text = cells[head] if len(cells[head]) <= width else f"{cells[head][: width - 3]}..."
+        fitted.append(text.rjust(width) if head == "took" else text.ljust(width))
+    return COLUMN_GAP.join(fitted).rstrip()
+
+
+def _details(job: JobInfo) -> str:
+    details = [
+        format_position(job.stages),
+        "" if job.calls is None else format_calls(job.calls),
+        f"waits for {job.waits_for}" if job.waits_for else "",
+        f"its master is {job.master}" if job.master and job.phase not in ENDED else "",
+    ]
+    return "; ".join(filter(None, details))

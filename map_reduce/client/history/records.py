@@ -16,10 +16,10 @@ from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs, resolve_j
 from map_reduce.client.explain import Explanation, JobReport, explain_measured
 from map_reduce.client.failures import to_exception
 from map_reduce.client.formatting import (
-    LISTED_ID_LENGTH,
     format_duration,
     format_timestamp,
     printable,
+    short_id,
 )
 from map_reduce.client.history.replay import FailedCall, list_failed_calls
 from map_reduce.client.history.sources import (
@@ -131,7 +131,7 @@ class JobRecord:
     def __str__(self) -> str:
         """Return all of it for a terminal. Names from other users cannot move the cursor."""
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
-        rows = [("job", self.id), ("name", self.name), ("state", self.state)]
+        rows = [("job", short_id(self.id)), ("name", self.name), ("state", self.state)]
         rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
         rows += [("took", format_duration(self.time_s))] if self.time_s else []
         progress = self.progress
@@ -154,7 +154,7 @@ class JobRecord:
             lines += ["", "last output of this task:"]
             lines += [f"  {printable(line)}" for line in self.output.splitlines()]
         if self.failed_calls:
-            command = f"map-reduce replay {self.id[:LISTED_ID_LENGTH]} --pdb"
+            command = f"map-reduce replay {short_id(self.id)} --pdb"
             lines += ["", f"to call the function again in a debugger: {command}"]
         if self.state == "done":
             lines += ["", printable(str(self.report)), "", str(self.explain())]

@@ -1,0 +1,117 @@
+"""Commands, the dashboard and scripts tell the same about a cluster's health."""
+
+import json
+import socket
+import time
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from map_reduce import ServerInterface
+from map_reduce.cli.command_groups import OTHER
+from map_reduce.cli.entry_point import main
+from map_reduce.cli.parser import build_parser
+from map_reduce.client import bootstrap
+from map_reduce.client.cluster import connect
+from map_reduce.client.cluster.jobs import JobInfo
+from map_reduce.client.dashboard.sources import ClusterSource
+from map_reduce.client.formatting import format_cluster
+from map_reduce.client.history import listing
+from map_reduce.errors import NoNodeError, NotTrusted, Unreachable
+from map_reduce.messages import GetNode, GetPlace, HealthProblem
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import ClusterLocation
+from map_reduce.session import cluster
+from map_reduce.transport.connection_pool import _connect_socket
+from map_reduce.transport.pyro import PyroTransport
+
+
+def test_a_script_without_a_cluster_is_healthy():
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        before_s = time.time()
+        health = server.health()
+    assert (health.healthy, health.status, str(health)) == (True, 0, "the cluster is healthy")
+    assert health.seen_at_s >= before_s
+
+
+@pytest.mark.long
+def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsys):
+    address, call = str(local_cluster.nodes[0].address), PyroTransport.call
+    assert main(["ring", "--wait", "60", "--address", address]) == 0
+
+    def busy_and_full(transport, peer, request, timeout_s):
+        if str(peer) == address and isinstance(request.body, GetNode | GetPlace) and timeout_s < 2:
+            raise Unreachable(f"{peer} needs 2 s")
+        reply = call(transport, peer, request, timeout_s)
+        if str(peer) == address and isinstance(request.body, GetNode):
+            return replace(reply, problems=(HealthProblem("disk", "the disk is full"),))
+        return reply
+
+    with ServerInterface(address, quiet=True) as server:
+        job = server.startup(["a"], lambda _, line: [(line, 1)], lambda _, ones: sum(ones))
+        job.wait(60)
+        monkeypatch.setattr(PyroTransport, "call", busy_and_full)
+        expected = f"{address}: the disk is full"
+        assert [problem.description for problem in server.health().problems] == [expected]
+        page = ClusterSource(server._access, "")
+        for question in (f"job/{job.id}", "jobs", "ring"):
+            view = page.answer(question)
+            assert [problem["description"] for problem in view["health"]["problems"]] == [expected]
+        assert all(node["disk"]["total"] and node["cpu"]["total"] for node in view["nodes"])
+        for command, status in {"ring": 5, "doctor": 5, "status": 0, "jobs": 0}.items():
+            capsys.readouterr()
+            assert main([command, "--address", address]) == status
+            assert expected in "".join(capsys.readouterr().out.splitlines()[:2])
+        main(["status", "--json", "--address", address])
+        told = json.loads(capsys.readouterr().out)
+        assert (told["health"]["status"], told["silent"]) == (5, [])
+        job.release()
+
+
+def test_expired_certificates_are_called_that(monkeypatch, tmp_path, capsys):
+    location = ClusterLocation((Address("127.0.0.1", 1),), "the file", False, None, tmp_path)
+    expired = mock.Mock(**{"call.side_effect": NotTrusted("the certificate has expired")})
+    monkeypatch.setattr(connect, "find_cluster", lambda address: location)
+    monkeypatch.setattr(bootstrap, "_discover", lambda address: location)
+    for module in (cluster, connect):
+        monkeypatch.setattr(
+            module,
+            "connect_to_location",
+            lambda *_, **__: cluster.connect(location.addresses, expired),
+        )
+    with pytest.raises(NoNodeError, match=r"^the certificate has expired$"):
+        ServerInterface()
+    for command in ("ring", "status", "jobs"):
+        assert main([command]) == 1
+        assert capsys.readouterr().err.endswith("the certificate has expired\n")
+
+
+def test_a_client_that_is_late_still_finds_that_a_node_listens():
+    with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as client:
+        _connect_socket(client, node.getsockname(), deadline=time.monotonic() - 1)
+        assert client.getpeername() == node.getsockname()
+
+
+def test_running_jobs_come_first_then_the_latest_and_all_fit_the_terminal(monkeypatch):
+    def ended(letter, at_s, kept):
+        return JobInfo(letter * 64, "n" * 90, "done", "", 1, time_s=1e4, ended_at_s=at_s, kept=kept)
+
+    running = JobInfo("c" * 64, "short", "map", "a-long-name.example.org:9000", 1)
+    monkeypatch.setattr(listing, "list_cluster_jobs", lambda _: [ended("a", 1e9, True), running])
+    monkeypatch.setattr(listing, "ClusterHistory", lambda _: None)
+    monkeypatch.setattr(listing, "past_jobs", lambda *_: [ended("b", 2e9, False)])
+    jobs = listing.all_jobs(None)
+    assert [job.id[0] for job in jobs] == ["c", "b", "a"]
+    assert max(map(len, listing._format_table(jobs, 80).splitlines())) == 80
+
+
+def test_only_a_random_name_of_a_cluster_is_cut():
+    assert format_cluster("production") == "cluster production"
+    assert format_cluster("0123456789abcdef" * 2) == "cluster 01234567"
+
+
+def test_each_command_is_in_a_group():
+    text = build_parser().format_help()
+    assert "check a cluster:\n  status " in text
+    assert OTHER not in text, "add the command to GROUPS in cli/command_groups.py"
