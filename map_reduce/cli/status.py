@@ -59,6 +59,8 @@ def _node(node: NodeStatus) -> dict[str, Any]:
         "incarnation": node.member.incarnation,
         "slots": node.slots,
         "slots_busy": node.slots_busy,
+        "gpus": node.gpus,
+        "nodes_known": node.nodes_known,
         "blocks": node.blocks,
         "block_bytes": node.block_bytes,
         "predecessor": None if node.predecessor is None else str(node.predecessor),

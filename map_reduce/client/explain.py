@@ -325,7 +325,6 @@ class Explanation:
         is_single_task = self.splits.count <= 1 and (estimated or self.map_tasks.count <= 1)
         at_most = "at most " if estimated else ""
         maps = self.splits.count if estimated else self.map_tasks.count
-        is_single_task = max(self.splits.count, maps) <= 1  # a running task can be divided
         rows = [
             ("input", format_size(self.input_bytes), _format_spread(self.splits, "split")),
             (

@@ -17,7 +17,7 @@ from message_samples import sample
 from map_reduce.cli.status import status_json, status_text
 from map_reduce.client.cluster.status import ClusterStatus
 from map_reduce.client.cluster.stop import _is_running
-from map_reduce.messages import NodeStatus
+from map_reduce.messages import HealthProblem, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.node import Node
 
@@ -32,13 +32,14 @@ def other(value: Any) -> Any:
 
 LEFT_OUT = {
     status_json: {"watched"},
-    status_text: {"block_bytes", "predecessor", "successors", "python", "version"},
+    status_text: {"block_bytes", "predecessor", "successors", "python", "version"}
+    | {"gpus", "nodes_known"},
 }
 
 
 @pytest.mark.parametrize("field", NodeStatus.__struct_fields__)
 def test_each_field_that_a_node_answers_with_is_shown(field: str) -> None:
-    node = sample(NodeStatus)
+    node = msgspec.structs.replace(sample(NodeStatus), problems=(HealthProblem("disk", "full"),))
     changed = msgspec.structs.replace(node, **{field: other(getattr(node, field))})
     for show, left_out in LEFT_OUT.items():
         now, then = (show(ClusterStatus("", (each,), ())) for each in (node, changed))
