@@ -135,7 +135,7 @@ class PeriodicThread:
             due_s[number] = time.monotonic() + pause_s() * jitter
 
 
-def run_logging_errors(call: Callable[[], None], name: str) -> None:
+def run_logging_errors(call: Callable[[], object], name: str) -> None:
     """Call it and log its errors, as the outermost frame of a thread that must continue."""
     try:
         call()

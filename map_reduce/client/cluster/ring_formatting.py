@@ -129,7 +129,7 @@ def _format_copies(report: RingReport) -> list[str]:
         least = "" if all(arc.exact for arc in report.health.arcs) else "at least "
         text = f"data: {least}{report.health.short} of {blocks} blocks have too few copies"
     else:
-        text = f"data: {blocks} blocks, each on {copies} node{'s' if copies != 1 else ''}"
+        text = f"data: all blocks ({blocks:,}) are on {copies} node{'s' if copies != 1 else ''}"
     lines = [text, *(f"data: not counted: {problem}" for problem in report.health.problems)]
     records = report.records
     if records.records:

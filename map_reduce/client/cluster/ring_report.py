@@ -91,7 +91,10 @@ def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport
     If a node of another cluster listens at an old address of ours, it counts as silent.
     """
     peers = access.patient_peers
-    ring_census = perform(census(start), peers.ask)
+    # Nodes that the ring has given up are asked too, so patience is only for a second try.
+    ring_census = perform(census(start), access.peers.for_cluster(access.cluster_id).ask)
+    if ring_census.silent or not ring_census.places:
+        ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
     problems: list[str] = []
     for place in ring_census.places:
