@@ -229,7 +229,7 @@ def test_a_cluster_in_the_background(folder):
         assert "2 nodes" in call("status").stdout
         ring = call("ring")
         assert ring.returncode == 0, ring.stdout
-        assert "R1 R2 R3 R4 R5 hold" in ring.stdout
+        assert "no problems" in ring.stdout
         assert all(node["address"] in ring.stdout for node in status["nodes"])
         run = ("run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total")
         done = call(*run, folder=folder)
