@@ -21,6 +21,11 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 from typing import Any, NamedTuple, Protocol
 
+SPARK_CONNECT = (
+    "Spark Connect cannot run jobs of map-reduce: it has no RDDs and no SparkContext. Pass a "
+    "classic SparkSession or spark://HOST:7077; on Databricks, use a dedicated cluster"
+)
+
 EngineFunction = Callable[[bytes, Sequence[bytes]], tuple[bytes, bytes]]
 
 
@@ -61,15 +66,20 @@ class Returned(NamedTuple):
 class Engine(Protocol):
     """Runs functions on many processors. Safe to use from many threads."""
 
-    slots: int
-    """How many calls run at the same time. If an engine should get more calls at a time, it sets
-    another attribute, ``at_once``."""
+    @property
+    def slots(self) -> int:
+        """How many calls run at the same time. It is read every second, can change, and can be 0.
+
+        Two more attributes are optional: ``at_once``, if the engine should get more calls at a
+        time, and ``slots_per_process``, if one process never runs all of them.
+        """
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
         """Start calls, in any order. Returns a future for each without waiting.
 
         The engine can repeat a call that fails, or put the exception in its future. ``cancel()`` of
-        a future means that the call is no longer needed.
+        a future means that the call is no longer needed. Bytes that are lost can be computed
+        again; or else the calls that read them must fail.
         """
 
     def close(self) -> None:

@@ -12,6 +12,7 @@ The engine calls the public functions of this module (``EngineCall.function``).
 from __future__ import annotations
 
 import atexit
+import dataclasses
 import hashlib
 import os
 import platform
@@ -29,12 +30,18 @@ from pathlib import Path
 import msgspec
 
 from map_reduce._version import PYTHON, VERSION
+from map_reduce.engines.kept import is_intact, running_checksums
+from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     AttemptId,
+    Failed,
+    Failure,
     FileStamp,
     MapOutput,
     Outcome,
+    ReduceWork,
     SampleWork,
+    Source,
     StartAttempt,
     WrittenLine,
 )
@@ -49,6 +56,9 @@ IDLE_S = 60.0
 HOLD_S = 0.05
 """How long a call without work keeps its slot, so that others go to other workers."""
 
+SLOTS_MAX = 1024
+"""The most that the settings of a node allow."""
+
 EngineFuture = Future[tuple[Outcome, OutputData]]
 
 
@@ -57,7 +67,8 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
 
     The slices of its call, followed by ``passed``, are the bytes of the functions, of the side
     inputs, of the split, and of ``LocalInput.sources``, if there are any. ``tried``: the sites that
-    decline it (``site_retries.py``).
+    decline it (``site_retries.py``). ``slots``: how many calls the engine can run in one process.
+    ``checksums``: of each source of a reduce task (``kept.py``).
     """
 
     order: StartAttempt
@@ -66,25 +77,29 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     split: bool = False
     passed: tuple[bytes, ...] = ()
     tried: tuple[str, ...] = ()
+    slots: int = 1
+    checksums: tuple[tuple[int, int], ...] = ()
 
 
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of an attempt, and what it has printed. ``result`` is the output of a reduce task
     if it is too large for the outcome. ``site``: where it ran. ``bad_records``: the file with
-    those that it has left out."""
+    those that it has left out. ``checksums``: of a map's output (``kept.py``)."""
 
     outcome: Outcome
     lines: tuple[WrittenLine, ...]
     result: bytes | None
     site: str = ""
     bad_records: bytes = b""
+    checksums: tuple[int, ...] = ()
 
 
 class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
-    """The versions that an engine's worker runs."""
+    """The versions that an engine's worker runs, and its ``MR_SLOTS`` (0 if unset)."""
 
     version: str
     python: str
+    slots_max: int = 0
 
 
 @cache
@@ -99,7 +114,7 @@ def site() -> str:
 
 
 class AttemptHost:
-    """This process's worker processes for attempts, by hash seed."""
+    """This process's worker processes for attempts, by hash seed and number of slots."""
 
     def __init__(self) -> None:
         self.begin_anew()
@@ -107,7 +122,7 @@ class AttemptHost:
     def begin_anew(self) -> None:
         """Have no processes. A fork must call this, since those that it knows are its parent's."""
         self._changed = threading.Condition()
-        self._workers: dict[int, NodeWorkers] = {}
+        self._workers: dict[tuple[int, int], NodeWorkers] = {}
         self._attempts: dict[EngineFuture, AttemptId] = {}
         self._idle_since_s = 0.0
 
@@ -137,7 +152,8 @@ class AttemptHost:
                 raise
             output, bad_records = _take(produced), _take(files.get(BAD_RECORDS_FILE))
         if isinstance(outcome, MapOutput) and outcome.kept is None:
-            return HostedOutcome(outcome, tuple(lines), None, site(), bad_records), output
+            sums = running_checksums(output, outcome.sizes)
+            return HostedOutcome(outcome, tuple(lines), None, site(), bad_records, sums), output
         result = None if produced is None else output
         return HostedOutcome(outcome, tuple(lines), result, site(), bad_records), b""
 
@@ -149,9 +165,9 @@ class AttemptHost:
             ]:
                 future.cancel()
 
-    def folder(self, seed: int) -> Path:
+    def folder(self, hosted: HostedAttempt) -> Path:
         with self._changed:
-            scratch = self._workers_for(seed).scratch.folder("fetched")
+            scratch = self._workers_for(hosted).scratch.folder("fetched")
         return Path(tempfile.mkdtemp(dir=scratch))
 
     def leave(self) -> None:
@@ -164,7 +180,7 @@ class AttemptHost:
     def _register(self, hosted: HostedAttempt) -> Iterator[tuple[NodeWorkers, EngineFuture]]:
         future: EngineFuture = Future()
         with self._changed:
-            workers = self._workers_for(hosted.hash_seed)
+            workers = self._workers_for(hosted)
             self._attempts[future] = hosted.order.attempt
         try:
             yield workers, future
@@ -173,21 +189,25 @@ class AttemptHost:
                 del self._attempts[future]
                 self._idle_since_s = time.monotonic()
 
-    def _workers_for(self, seed: int) -> NodeWorkers:
+    def _workers_for(self, hosted: HostedAttempt) -> NodeWorkers:
         """Call with the lock held."""
-        if seed not in self._workers:
+        key = hosted.hash_seed, hosted.slots
+        if key not in self._workers:
             if not self._workers:
                 threading.Thread(
                     target=self._end_when_idle, name="map-reduce-host", daemon=True
                 ).start()
             self._idle_since_s = time.monotonic()
             config = NodeConfig.from_environment()
-            cluster = ClusterConfig(hash_seed=seed)
+            if not _slots_max():
+                slots = min(SLOTS_MAX, max(config.slots, hosted.slots))
+                config = dataclasses.replace(config, slots=slots)
+            cluster = ClusterConfig(hash_seed=hosted.hash_seed)
             starting = start_workers_early(
                 platform.node() or "a worker", cluster, config, alone=True
             )
-            self._workers[seed] = open_pool(starting, config, sees_jobs_end=False)
-        return self._workers[seed]
+            self._workers[key] = open_pool(starting, config, sees_jobs_end=False)
+        return self._workers[key]
 
     def _end_when_idle(self) -> None:
         """End the processes when no attempt has used them for long."""
@@ -205,6 +225,11 @@ class AttemptHost:
             workers.close()
         self._workers.clear()
         self._changed.notify_all()
+
+
+def _slots_max() -> int:
+    """The limit that the user has set for this process, or 0."""
+    return NodeConfig.from_environment().slots if os.environ.get("MR_SLOTS") else 0
 
 
 def _keep_bad_records(files: dict[str, Path], name: str, path: Path) -> None:
@@ -235,12 +260,31 @@ def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     if hosted.tried and site() in hosted.tried:
         time.sleep(HOLD_S)
         return b"", b""
-    folder = HOST.folder(hosted.hash_seed)
+    if changed := _changed_sources(hosted, inputs):
+        return msgspec.msgpack.encode(HostedOutcome(sources_lost(changed), (), None, site())), b""
+    folder = HOST.folder(hosted)
     try:
         outcome, output = HOST.run(hosted, _write_inputs(hosted, inputs, folder))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     return msgspec.msgpack.encode(outcome), output
+
+
+def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Source]:
+    """The sources that the engine has computed again, with other bytes."""
+    work = hosted.order.work
+    if not isinstance(work, ReduceWork):
+        return []
+    read = zip(
+        work.sources, inputs[len(inputs) - len(work.sources) :], hosted.checksums, strict=True
+    )
+    return [source for source, data, checksums in read if not is_intact(data, checksums)]
+
+
+def sources_lost(sources: Sequence[Source]) -> Failed:
+    """The outcome that makes the scheduler run the maps of these sources again."""
+    failure = Failure(ClusterError.__name__, "the engine has lost the output of a map")
+    return Failed(failure, retry=True, lost_sources=tuple(sources))
 
 
 def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) -> LocalInput:
@@ -284,7 +328,7 @@ def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return this process's versions, as an WorkerVersions."""
-    return msgspec.msgpack.encode(WorkerVersions(VERSION, PYTHON)), b""
+    return msgspec.msgpack.encode(WorkerVersions(VERSION, PYTHON, _slots_max())), b""
 
 
 def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:

@@ -1,20 +1,37 @@
-"""Runs calls as tasks of Dask. Bytes that they keep are results in Dask."""
+"""Runs calls as tasks of Dask. Bytes that they keep are results in Dask.
+
+A call is two tasks, however much it reads. A result that it reads whole is a dependency. Parts of
+results it fetches itself, with one request to each worker that has some: as dependencies, they
+would need a task for each pair of a map and a reduce task.
+"""
 
 from __future__ import annotations
 
-import contextlib
+import logging
+import pickle
 from collections.abc import Sequence
-from concurrent.futures import Future
-from operator import itemgetter
-from typing import Any
+from concurrent.futures import CancelledError, Future
+from typing import Any, NamedTuple
 
 import distributed
+from distributed.utils import sync
 
-from map_reduce.engines import EngineCall, Returned
-from map_reduce.errors import NoNodeError
+from map_reduce.engines import EngineCall, EngineFunction, Returned
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 
 SCATTERED_BYTES_MIN = 1 << 20
 """Larger arguments go directly to a worker, not through the scheduler."""
+
+Results = tuple[bytes, bytes]
+Cut = tuple[str, int, int]  # the key of a result, and the range of its kept bytes
+_log = logging.getLogger(__name__)
+
+
+class DaskKept(NamedTuple):
+    """Dask's future of both results of a call, and the size of the second."""
+
+    results: Any
+    size_bytes: int
 
 
 class DaskEngine:
@@ -27,35 +44,64 @@ class DaskEngine:
     def __init__(self, client: Any, *, owned: bool = False) -> None:
         self._client = client
         self._owned = owned
-        if not client.nthreads():
-            with contextlib.suppress(TimeoutError, distributed.TimeoutError):
-                client.wait_for_workers(1, timeout=10)
-        self.slots = sum(client.nthreads().values())
-        if not self.slots:
-            raise NoNodeError(f"the Dask cluster at {client.scheduler.address} has no workers")
+
+    @property
+    def slots(self) -> int:
+        return sum(self._client.nthreads().values())
+
+    @property
+    def slots_per_process(self) -> int:
+        return max(self._client.nthreads().values(), default=1)
 
     @classmethod
-    def at(cls, address: str) -> DaskEngine:
-        """Connect to a scheduler at ``HOST:PORT``.
+    def at(cls, where: Any) -> DaskEngine:
+        """Connect to the scheduler at a ``tcp://`` or ``tls://`` address, or of a cluster object.
 
         Raises:
             NoNodeError: no scheduler answers there.
+            ConfigError: Dask's settings do not fit the address.
         """
         try:
-            return cls(distributed.Client(f"tcp://{address}", set_as_default=False), owned=True)
+            return cls(distributed.Client(where, set_as_default=False), owned=True)
         except OSError as error:  # includes TimeoutError
-            raise NoNodeError(f"no Dask scheduler answers at {address}: {error}") from error
+            raise NoNodeError(f"no Dask scheduler answers at {where}: {error}") from error
+        except (TypeError, RuntimeError) as error:
+            raise ConfigError(
+                f"Dask cannot connect to {where}: {error}. For TLS, name the certificates in "
+                "Dask's setting distributed.comm.tls, or pass a distributed.Client that has them"
+            ) from error
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
         return [self._start(call) for call in calls]
 
     def _start(self, call: EngineCall) -> Future[Returned]:
-        argument: Any = call.argument
-        if len(argument) >= SCATTERED_BYTES_MIN:
-            argument = self._client.scatter(argument, hash=False)
-        data = [self._client.submit(_cut, *piece, pure=False) for piece in call.slices]
-        results = self._client.submit(call.function, argument, data, pure=False)
-        return DaskFuture(self._client, call, results)
+        ranges, needed = [], {}
+        for kept, first, last in call.slices:
+            ranges.append((kept.results.key, first, last))
+            # A task that reads one result runs where that is, so no more than its part travels.
+            if last - first == kept.size_bytes or len(call.slices) == 1:
+                needed[kept.results.key] = kept.results
+        # Dask would take keys in a task's arguments for dependencies.
+        plan = pickle.dumps((ranges, [*needed]))
+        argument = self._send(call.argument)
+        try:
+            results = self._client.submit(
+                _call, call.function, argument, plan, *needed.values(), pure=False
+            )
+            return DaskFuture(self._client, call, results)
+        except CancelledError as error:  # a dependency is lost, which must not fail other calls
+            failed: Future[Returned] = Future()
+            failed.set_exception(error)
+            return failed
+
+    def _send(self, argument: bytes) -> Any:
+        """Return what stands for an argument in a task."""
+        if len(argument) >= SCATTERED_BYTES_MIN and self.slots:
+            try:
+                return self._client.scatter(argument, hash=False)
+            except (OSError, distributed.TimeoutError) as error:
+                _log.info("no worker took an argument, so it goes to the scheduler: %s", error)
+        return argument
 
     def close(self) -> None:
         if self._owned:
@@ -70,7 +116,7 @@ class DaskFuture(Future[Returned]):
         self._client = client
         self._call = call
         self._results = results
-        self._reply = client.submit(itemgetter(0), results, pure=False)
+        self._reply = client.submit(_summarize, results, pure=False)
         self._reply.add_done_callback(self._ended)
 
     def _ended(self, reply: Any) -> None:
@@ -78,7 +124,8 @@ class DaskFuture(Future[Returned]):
         if not self.set_running_or_notify_cancel():
             return
         try:
-            self.set_result(Returned(reply.result(), results))
+            told, size_bytes = reply.result()
+            self.set_result(Returned(told, DaskKept(results, size_bytes)))
         except BaseException as error:  # noqa: BLE001  raised by result()
             self.set_exception(error)
         self._reply = None
@@ -92,5 +139,39 @@ class DaskFuture(Future[Returned]):
         return cancelled
 
 
-def _cut(results: tuple[bytes, bytes], first: int, last: int) -> bytes:
-    return results[1][first:last]
+def _summarize(results: Results) -> tuple[bytes, int]:
+    return results[0], len(results[1])
+
+
+def _call(function: EngineFunction, argument: bytes, plan: bytes, *needed: Results) -> Results:
+    cuts, keys = pickle.loads(plan)
+    here = dict(zip(keys, needed, strict=True))
+    pieces = {cut: here[cut[0]][1][cut[1] : cut[2]] for cut in cuts if cut[0] in here}
+    if elsewhere := [cut for cut in cuts if cut not in pieces]:
+        worker = distributed.get_worker()
+        pieces |= sync(worker.loop, _fetch, worker, elsewhere)
+    return function(argument, [pieces[cut] for cut in cuts])
+
+
+async def _fetch(worker: Any, cuts: Sequence[Cut]) -> dict[Cut, bytes]:
+    """Fetch parts of results directly from the workers that have them."""
+    holders = await worker.scheduler.who_has(keys=[key for key, _, _ in cuts])
+    wanted: dict[str, list[Cut]] = {}
+    for cut in cuts:
+        if not (addresses := holders.get(cut[0])):
+            raise ClusterError("no worker of Dask has the output of a map")
+        wanted.setdefault(addresses[0], []).append(cut)
+    pieces: dict[Cut, bytes] = {}
+    for address, there in wanted.items():
+        # The request of Client.run, which itself would send the bytes through the scheduler.
+        answer = await worker.rpc(address).run(
+            function=pickle.dumps(_cut), args=pickle.dumps((there,)), kwargs=pickle.dumps({})
+        )
+        if answer["status"] != "OK":
+            raise ClusterError(f"{address} no longer has the output of a map")
+        pieces.update(zip(there, answer["result"], strict=True))
+    return pieces
+
+
+def _cut(cuts: Sequence[Cut], dask_worker: Any) -> list[bytes]:
+    return [dask_worker.data[key][1][first:last] for key, first, last in cuts]

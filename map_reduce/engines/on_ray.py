@@ -19,11 +19,16 @@ class RayEngine:
         owned: whether to disconnect at the end.
     """
 
+    slots_per_process = 1
+
     def __init__(self, *, owned: bool = False) -> None:
         self._owned = owned
-        self.slots = max(1, int(ray.cluster_resources().get("CPU", 1)))
         self._call = ray.remote(num_returns=2)(_call)
         self._cut = ray.remote(_cut)
+
+    @property
+    def slots(self) -> int:
+        return int(ray.cluster_resources().get("CPU", 0))
 
     @classmethod
     def at(cls, address: str) -> RayEngine:

@@ -6,6 +6,8 @@
                           └─▶ partitionBy(number of the call) ──▶ function ──▶ as above
 
 So data between tasks goes through Spark's own shuffle, and only ``reply`` is sent to this process.
+An argument that is too large for a task goes through the shuffle too, in parts. A reply that is too
+large for its share of a job's results is fetched in parts, each by a job of its own.
 """
 
 from __future__ import annotations
@@ -15,19 +17,24 @@ import os
 import sys
 import threading
 import weakref
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from py4j.protocol import Py4JError
 from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
-from map_reduce.engines import EngineCall, EngineFunction, Returned
-from map_reduce.errors import ClusterError, NoNodeError
+from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 
 PER_SLOT = 8
 """Calls sent at a time. Few Spark jobs are best, as each reads all data that it cuts."""
+
+RESULT_BYTES_MAX = 128 << 20
+"""The most that one Spark job returns, since it passes through the heap of Spark's driver."""
 
 ON_THIS_MACHINE = {
     "spark.driver.host": "127.0.0.1",
@@ -38,6 +45,7 @@ ON_THIS_MACHINE = {
 """If Spark runs only in this process, other machines must not be able to reach it."""
 
 SparkCall = tuple[EngineFunction, bytes]
+Reply = bytes | tuple[int, int]  # itself, or its size and checksum
 Row = tuple[int, str, bytes, bytes]  # number of the call, error, reply, kept
 
 
@@ -48,13 +56,34 @@ class SparkEngine:
         context: the context; it stays open unless ``owned``.
     """
 
+    slots_per_process = 1
+
     def __init__(self, context: Any, *, owned: bool = False) -> None:
         self.context = context
         self._owned = owned
         self._closed = False
-        self.slots: int = context.defaultParallelism
-        self.at_once = PER_SLOT * self.slots
         self._batches = itertools.count()
+        # Both leave room for what Spark adds.
+        settings = context.getConf()
+        self.argument_bytes_max = int(settings.get("spark.rpc.message.maxSize", "128")) << 18
+        as_bytes = context._jvm.org.apache.spark.network.util.JavaUtils.byteStringAsBytes
+        allowed = as_bytes(settings.get("spark.driver.maxResultSize", "1g"))  # 0: any size
+        self.result_bytes_max: int = min(allowed // 2 or RESULT_BYTES_MAX, RESULT_BYTES_MAX)
+
+    @property
+    def slots(self) -> int:
+        """How many tasks the executors can run. ``defaultParallelism`` is only a guess at it: at
+        least 2, or whatever the user has set."""
+        try:
+            scala = self.context._jsc.sc()
+            profile = scala.resourceProfileManager().defaultResourceProfile()
+            return int(scala.maxNumConcurrentTasks(profile))
+        except Py4JError:  # some vendors hide these methods
+            return int(self.context.defaultParallelism)
+
+    @property
+    def at_once(self) -> int:
+        return PER_SLOT * max(1, self.slots)
 
     @classmethod
     def at(cls, address: str) -> SparkEngine:
@@ -64,7 +93,10 @@ class SparkEngine:
 
         Raises:
             NoNodeError: Spark does not start, or no master answers there.
+            ConfigError: the environment asks for Spark Connect.
         """
+        if "SPARK_REMOTE" in os.environ or "SPARK_CONNECT_MODE_ENABLED" in os.environ:
+            raise ConfigError(SPARK_CONNECT)
         is_open = SparkContext._active_spark_context is not None
         builder = SparkSession.builder.appName("map-reduce")
         if address.startswith("local"):
@@ -141,29 +173,51 @@ class SparkBatch:
             context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
             rows = self._rows().persist(StorageLevel.MEMORY_AND_DISK)
             cached = CachedRows(self._engine, rows)
-            reply = rows.map(_without_kept).collect()
+            share_bytes = self._engine.result_bytes_max // len(self._calls)
+            for number, problem, reply in rows.map(partial(_reply, share_bytes)).collect():
+                if problem:
+                    self.futures[number].end(ClusterError(problem))
+                elif not self.futures[number].done():
+                    told = self._fetch(rows, number, reply)
+                    self.futures[number].end(Returned(told, SparkKept(cached, number)))
         except BaseException as error:  # noqa: BLE001  raised by the futures
             for future in self.futures:
                 future.end(error)
-            return
-        for number, problem, answer in reply:
-            if problem:
-                self.futures[number].end(ClusterError(problem))
-            else:
-                self.futures[number].end(Returned(answer, SparkKept(cached, number)))
+
+    def _fetch(self, rows: Any, number: int, reply: Reply) -> bytes:
+        """Return the whole reply of a call, whose row is the partition with its number."""
+        if isinstance(reply, bytes):
+            return reply
+        (size_bytes, checksum), step = reply, self._engine.result_bytes_max
+        parts = []
+        for first in range(0, size_bytes, step):
+            part = partial(_part_of_reply, first, first + step)
+            parts += self._engine.context.runJob(rows, part, [number])
+        told = b"".join(parts)
+        if zlib.crc32(told) != checksum:
+            raise ClusterError("Spark has lost the result of a task while it was fetched")
+        return told
 
     def _rows(self) -> Any:
         context, calls = self._engine.context, self._calls
-        numbered = [(number, (call.function, call.argument)) for number, call in enumerate(calls)]
+        step = self._engine.argument_bytes_max
+        numbered = [(n, (call.function, call.argument[:step])) for n, call in enumerate(calls)]
+        further = [
+            (number, (-1 - first, call.argument[first : first + step]))
+            for number, call in enumerate(calls)
+            for first in range(step, len(call.argument), step)
+        ]
         wanted: dict[CachedRows, dict[int, list[SparkCut]]] = {}
         for reader, call in enumerate(calls):
             for place, ((cached, number), first, last) in enumerate(call.slices):
                 cuts = wanted.setdefault(cached, {}).setdefault(number, [])
                 cuts.append(SparkCut(reader, place, first, last))
         call_rdd = context.parallelize(numbered, len(numbered))
-        if not wanted:
+        if not wanted and not further:
             return call_rdd.map(_call)
         pieces = [cached.rows.flatMap(partial(_cut, cuts)) for cached, cuts in wanted.items()]
+        if further:
+            pieces.append(context.parallelize(further, len(further)))
         sent = context.union([call_rdd.map(_as_piece), *pieces])
         return sent.partitionBy(len(calls), int).mapPartitions(_call_with_pieces)
 
@@ -182,8 +236,8 @@ class SparkFuture(Future[Returned]):
         self._batch = batch
 
     def end(self, outcome: Returned | BaseException) -> None:
-        """Set the call's result or error."""
-        if not self.set_running_or_notify_cancel():
+        """Set the call's result or error, unless it has one."""
+        if self.done() or not self.set_running_or_notify_cancel():
             return
         if isinstance(outcome, BaseException):
             self.set_exception(outcome)
@@ -207,8 +261,13 @@ def _call(call: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
     return number, "", reply, kept
 
 
-def _without_kept(row: Row) -> tuple[int, str, bytes]:
-    return row[:3]
+def _reply(bytes_max: int, row: Row) -> tuple[int, str, Reply]:
+    number, problem, told, _ = row
+    return number, problem, told if len(told) <= bytes_max else (len(told), zlib.crc32(told))
+
+
+def _part_of_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
+    return [row[2][first:last] for row in rows]
 
 
 def _cut(wanted: dict[int, list[SparkCut]], row: Row) -> Iterator[tuple[int, tuple[int, bytes]]]:
@@ -223,10 +282,13 @@ def _as_piece(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
 
 
 def _call_with_pieces(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
-    """Run calls with their pieces. These are numbered, since Spark keeps no order."""
+    """Run calls with their pieces. These are numbered, since Spark keeps no order: the call
+    is -1, the further parts of its argument count down from there, and its input up from 0."""
     calls: dict[int, dict[int, Any]] = {}
     for number, (place, piece) in sent:
         calls.setdefault(number, {})[place] = piece
     for number, pieces in calls.items():
-        call = pieces.pop(-1)
+        function, start = pieces.pop(-1)
+        further = [pieces.pop(place) for place in sorted(pieces, reverse=True) if place < 0]
+        call = function, b"".join([start, *further])
         yield _call((number, call), [pieces[place] for place in sorted(pieces)])

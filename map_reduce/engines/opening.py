@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 from collections.abc import Callable
-from concurrent.futures import Executor
+from concurrent.futures import Executor, wait
 from contextlib import ExitStack
 from typing import Any
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.engines import Engine, EngineCall, ExecutorEngine, host
+from map_reduce.engines import SPARK_CONNECT, Engine, EngineCall, ExecutorEngine, host
 from map_reduce.engines.pool import EnginePool
-from map_reduce.errors import ClusterError, ConfigError
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -23,6 +24,14 @@ from map_reduce.util.scratch import ScratchFolder
 VERSION_CHECK_S_MAX = 120.0
 """An engine may have to start workers first."""
 
+FIRST_WORKER_S_MAX = 600.0
+"""An engine without workers may have to start machines first."""
+
+FIRST_WORKER_QUIET_S = 10.0
+INSTALL_ADVICE = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
+DASK_SCHEMES = {"dask": "tcp", "tcp": "tcp", "tls": "tls"}
+_log = logging.getLogger(__name__)
+
 
 def resolve_engine(target: Any) -> Engine:
     """Return the engine at an address, or for an object of a cluster's library.
@@ -33,16 +42,24 @@ def resolve_engine(target: Any) -> Engine:
     """
     if isinstance(target, str):
         kind, _, address = target.partition("://")
-        if kind == "dask" or (kind == "ray" and address):
+        if kind == "sc" or address.startswith("sc://"):
+            raise ConfigError(SPARK_CONNECT)
+        if kind in DASK_SCHEMES or (kind == "ray" and address):
             Address.parse(address)  # raises a clear error if it is no address
+        if kind in DASK_SCHEMES:
+            return _opener("dask")(f"{DASK_SCHEMES[kind]}://{address}")
         return _opener(kind)(address)
+    if type(target).__module__.startswith("pyspark.sql.connect"):
+        raise ConfigError(SPARK_CONNECT)
     if hasattr(target, "submit") and hasattr(target, "slots") and hasattr(target, "close"):
         engine: Engine = target
         return engine
     if isinstance(target, Executor):
         return ExecutorEngine(target)
     family = type(target).__module__.partition(".")[0]
-    if family == "distributed":
+    if hasattr(type(target), "scheduler_address"):  # a LocalCluster, or any other cluster of Dask
+        return _opener("dask")(target)
+    if family == "distributed" and hasattr(target, "submit"):
         from map_reduce.engines.on_dask import DaskEngine
 
         return DaskEngine(target)
@@ -53,12 +70,12 @@ def resolve_engine(target: Any) -> Engine:
     if getattr(target, "__name__", "") == "ray":
         return _opener("ray")("")
     raise ConfigError(
-        f"a {type(target).__name__} is not a cluster: pass an address, a Dask client, a Spark "
-        "session, the module ray, an executor, or your own engine"
+        f"a {type(target).__name__} is not a cluster: pass an address, a Dask client or "
+        "cluster, a Spark session, the module ray, an executor, or your own engine"
     )
 
 
-def _opener(kind: str) -> Callable[[str], Engine]:
+def _opener(kind: str) -> Callable[[Any], Engine]:
     try:
         if kind == "dask":
             from map_reduce.engines.on_dask import DaskEngine
@@ -91,31 +108,50 @@ def open_engine(target: Any) -> tuple[Session, str]:
     engine = resolve_engine(target)
     with ExitStack() as undo:
         undo.callback(engine.close)
-        _check_versions(engine)
+        worker = _greet_worker(engine)
+        _check_versions(worker)
         cluster, config = ClusterConfig.from_environment(), NodeConfig.from_environment()
         scratch = ScratchFolder()
         undo.callback(scratch.close)
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         undo.pop_all()  # from now on the pool and its node close them
-    workers = NodeWorkers(scratch, pool, RemoteWorkers(engine.slots, pool.sees))
+    workers = NodeWorkers(
+        scratch, pool, RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.follow_size)
+    )
     where = target if isinstance(target, str) else type(engine).__name__
-    config = dataclasses.replace(config, slots=pool.slots)
+    config = dataclasses.replace(config, slots=min(pool.slots, host.SLOTS_MAX))
     session = embed_with(workers, cluster, config)
-    return session, f"using {where}, {engine.slots} slots"
+    slots = f"{pool.size.slots} slot{'' if pool.size.slots == 1 else 's'}"
+    if 0 < worker.slots_max < pool.size.slots_per_process:
+        slots += f", of which MR_SLOTS lets each process use {worker.slots_max}"
+    return session, f"using {where}, {slots}"
 
 
-def _check_versions(engine: Engine) -> None:
-    """Check that a worker runs the same versions as this process."""
-    advice = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
+def _greet_worker(engine: Engine) -> host.WorkerVersions:
+    """Ask a worker for its versions. The call also makes an engine that adapts start a worker."""
     try:
-        reply = engine.submit([EngineCall(host.greet, b"")])[0].result(VERSION_CHECK_S_MAX).told
+        [greeting] = engine.submit([EngineCall(host.greet, b"")])
+        if not wait([greeting], FIRST_WORKER_QUIET_S).done and not engine.slots:
+            _log.warning("the engine has no workers; waiting %d s for one", FIRST_WORKER_S_MAX)
+            wait([greeting], FIRST_WORKER_S_MAX)
+        if greeting.done() or engine.slots:
+            told = greeting.result(VERSION_CHECK_S_MAX).told
+            return msgpack_decoder(host.WorkerVersions).decode(told)
+        greeting.cancel()
     except Exception as error:  # engines can raise anything
         raise ClusterError(
-            f"the engine's workers do not answer: {type(error).__name__}: {error}; {advice}"
+            f"the engine's workers do not answer: {type(error).__name__}: {error}; {INSTALL_ADVICE}"
         ) from error
-    worker = msgpack_decoder(host.WorkerVersions).decode(reply)
+    raise NoNodeError(
+        f"the engine has had no workers for {FIRST_WORKER_S_MAX:.0f} s; start one, or let the "
+        "cluster scale by itself"
+    )
+
+
+def _check_versions(worker: host.WorkerVersions) -> None:
+    """Check that a worker runs the same versions as this process."""
     if (worker.version, worker.python) != (VERSION, PYTHON):
         raise ConfigError(
             f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "
-            f"but this process runs {VERSION} and {PYTHON}; {advice}"
+            f"but this process runs {VERSION} and {PYTHON}; {INSTALL_ADVICE}"
         )

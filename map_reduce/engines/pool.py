@@ -9,7 +9,8 @@ Attempts that come shortly after one another are sent to the engine together, si
 work best with few large requests (Spark).
 
 Input of reduce tasks, and data that several tasks read (large functions, datasets), stays in the
-engine until its job is over.
+engine until its job is over. If the engine fails a call, the attempt is sent again when it is known
+which of its inputs are lost: uploads are repeated, and the scheduler is told of lost map outputs.
 """
 
 from __future__ import annotations
@@ -18,17 +19,19 @@ import itertools
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple
 
 import msgspec
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
+from map_reduce.engines.kept import KeptBytes, probe
 from map_reduce.engines.site_retries import Sites, SiteSearch
+from map_reduce.engines.size import EngineSize
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import (
     BlockItems,
@@ -53,20 +56,12 @@ BATCH_PAUSE_S = 0.003
 BATCH_S_MAX = 0.03
 """Attempts are sent to the engine if none has followed for this time, or after the longer one."""
 
+RESENDS_MAX = 3
+"""How often the engine can fail the call of an attempt before the attempt fails."""
+
 JOIN_WAIT_S = 10.0
 CHECK_FILES_S_MAX = 60.0
 _log = logging.getLogger(__name__)
-
-
-class KeptBytes(NamedTuple):
-    """Bytes that the engine keeps."""
-
-    kept: Any
-    size_bytes: int
-
-    def slice(self, offset: int = 0, length_bytes: int | None = None) -> Slice:
-        end = self.size_bytes if length_bytes is None else offset + length_bytes
-        return Slice(self.kept, offset, end)
 
 
 class UploadNeeded(Exception):
@@ -88,7 +83,8 @@ class EnginePool:
     """
 
     def __init__(self, engine: Engine, *, hash_seed: int, scratch: Path) -> None:
-        self.slots = getattr(engine, "at_once", engine.slots)
+        self.size = EngineSize(engine)
+        self.slots = self.size.at_once
         self._engine = engine
         self._sites = Sites(engine)
         self._hash_seed = hash_seed
@@ -101,11 +97,23 @@ class EnginePool:
         # Only the thread uses the rest.
         self._batch: list[Assignment] = []
         self._kept: dict[str, KeptBytes] = {}
+        self._resends: dict[str, Counter[int]] = {}  # by job, and number of the attempt
         self._awaiting_upload: dict[
             str, list[Assignment]
         ] = {}  # tasks that wait for bytes under way
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
         self._thread.start()
+
+    def follow_size(self, resized: Callable[[int], None]) -> None:
+        """Call ``resized`` with ``slots`` now, and whenever the engine has grown or shrunk."""
+
+        def changed() -> None:
+            self.slots = self.size.at_once
+            self._sites.note_change()
+            resized(self.slots)
+
+        resized(self.slots)
+        self.size.follow(changed)
 
     def submit(self, task: Assignment) -> None:
         """Queue an attempt; see :class:`map_reduce.workers.interface.WorkerPool`. Returned records
@@ -163,6 +171,7 @@ class EnginePool:
             self._tasks.clear()
         if not first:
             return
+        self.size.close()
         for task, future in left.items():
             self._events.put(partial(_cancel, task, future))
         self._events.put(None)
@@ -178,7 +187,7 @@ class EnginePool:
         once. False if they do not answer."""
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
-            checks = self._engine.submit([call] * min(self._engine.slots, 16))
+            checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
             return all(check.result(CHECK_FILES_S_MAX).told for check in checks)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
@@ -210,6 +219,11 @@ class EnginePool:
         for task in batch:
             if task.stopped:
                 continue
+            work = task.order.work
+            sources = work.sources if isinstance(work, ReduceWork) else ()
+            if lost := [source for source in sources if source.name not in self._kept]:
+                self._report(task, host.sources_lost(lost), None)
+                continue
             try:
                 calls.append(self._build_call(task))
                 tasks.append(task)
@@ -222,34 +236,36 @@ class EnginePool:
         try:
             futures = self._engine.submit(calls)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
-            for task in tasks:
-                self._failed(task, error)
+            for task, call in zip(tasks, calls, strict=True):
+                self._resend(task, call.slices, error)
             return
         for task, call, future in zip(tasks, calls, futures, strict=True):
             self._follow(task, call, future)
 
-    def _follow(self, task: Assignment, call: EngineCall | None, future: Future[Returned]) -> None:
-        """Report the task when the future is done. ``call``: for a search on other workers, or None
-        if this is the future of that search."""
+    def _follow(
+        self, task: Assignment, call: EngineCall, future: Future[Returned], is_search: bool = False
+    ) -> None:
+        """Report the task when the future of its call, or of a search on other sites, is done."""
         with self._lock:
             wanted = task in self._tasks
             if wanted:
                 self._tasks[task] = future
         if wanted:
-            future.add_done_callback(partial(self._note_end, task, call))
+            future.add_done_callback(partial(self._note_end, task, call, is_search))
         else:
             _cancel(task, future)
 
     def _note_end(
-        self, task: Assignment, call: EngineCall | None, future: Future[Returned]
+        self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
     ) -> None:
         """Called by a thread of the engine."""
-        self._events.put(partial(self._ended, task, call, future))
+        self._events.put(partial(self._ended, task, call, is_search, future))
 
     def _build_call(self, task: Assignment) -> EngineCall:
         """Build the call for a task. Raises UploadNeeded."""
         order, local, work = task.order, task.local, task.order.work
         slices: list[Slice] = []
+        checksums = []
         passed: tuple[bytes, ...] = ()
         if local.functions is not None:
             assert order.functions.ref is not None
@@ -266,7 +282,9 @@ class EnginePool:
                 passed = (local.split.read_bytes(),)
         if isinstance(work, ReduceWork):
             for source in work.sources:
-                slices.append(self._kept[source.name].slice(source.offset, source.length_bytes))
+                output = self._kept[source.name]
+                slices.append(output.slice(source.offset, source.length_bytes))
+                checksums.append(output.checksums(slices[-1]))
         elif local.sources:
             passed = tuple(s.path.read_bytes() if s.path.name else b"" for s in local.sources)
         if order.skipping is not None:
@@ -278,6 +296,8 @@ class EnginePool:
             functions=local.functions is not None,
             split=local.split is not None,
             passed=passed,
+            slots=self.size.slots_per_process,
+            checksums=tuple(checksums),
         )
         stop = partial(host.stop, order.attempt)
         return EngineCall(host.attempt, msgspec.msgpack.encode(hosted), tuple(slices), stop)
@@ -308,7 +328,7 @@ class EnginePool:
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
-            self._kept[name] = KeptBytes(future.result().kept, size_bytes)
+            self._kept[name] = KeptBytes(future.result().kept, [size_bytes])
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._upload_failed(name, error)
         else:
@@ -316,25 +336,65 @@ class EnginePool:
 
     def _upload_failed(self, name: str, error: BaseException) -> None:
         for task in self._awaiting_upload.pop(name, []):
-            self._failed(task, error)
+            self._resend(task, (), error)
 
-    def _ended(self, task: Assignment, call: EngineCall | None, future: Future[Returned]) -> None:
+    def _resend(self, task: Assignment, slices: Sequence[Slice], error: BaseException) -> None:
+        """Send an attempt again whose call has failed, after a probe of the bytes that it reads."""
+        if task.stopped:
+            return
+        resends = self._resends.setdefault(names.of_job(task.order.attempt.job_id), Counter())
+        resends[task.number] += 1
+        if resends[task.number] > RESENDS_MAX:
+            self._failed(task, error)
+            return
+        _log.info("%s is sent to the engine again: %r", task.order.shown_attempt, error)
+        read = {id(piece.kept) for piece in slices}
+        doubted = {name: each for name, each in self._kept.items() if id(each.kept) in read}
+        try:
+            probe(self._engine, doubted.values())
+        except Exception as refusal:  # noqa: BLE001  an engine can raise anything
+            self._failed(task, refusal)
+        else:
+            self._await_probes(task, [*doubted.items()])
+
+    def _await_probes(self, task: Assignment, doubted: list[tuple[str, KeptBytes]]) -> None:
+        """Forget the bytes whose probes fail. Queue the task when all probes have ended."""
+        while doubted:
+            name, each = doubted[-1]
+            assert each.probe is not None
+            if not each.probe.done():
+                go_on = partial(self._await_probes, task, doubted)
+                each.probe.add_done_callback(partial(self._queue_event, go_on))
+                return
+            is_lost = each.probe.cancelled() or each.probe.exception() is not None
+            if is_lost and self._kept.get(name) is each:
+                del self._kept[name]
+            doubted.pop()
+        self._batch.append(task)
+
+    def _queue_event(self, event: Callable[[], None], future: Future[Returned]) -> None:
+        self._events.put(event)
+
+    def _ended(
+        self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
+    ) -> None:
         if task.stopped:
             return
         try:
             returned = future.result()
             hosted = msgpack_decoder(host.HostedOutcome).decode(returned.told)
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
-            self._failed(task, error)
+            self._resend(task, call.slices, error)
             return
         outcome, output = hosted.outcome, None
         self._sites.note(hosted.site)
-        if call is not None and isinstance(outcome, Failed) and outcome.is_local:
-            self._follow(task, None, SiteSearch(self._engine, self._sites, call, hosted).future)
+        if not is_search and isinstance(outcome, Failed) and outcome.is_local:
+            search = SiteSearch(self._engine, self._sites, call, hosted)
+            self._follow(task, call, search.future, is_search=True)
             return
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             name = names.map_output(task.order.attempt)
-            self._kept[name] = KeptBytes(returned.kept, sum(outcome.sizes))
+            self._kept[name] = KeptBytes(returned.kept, outcome.sizes, hosted.checksums)
             outcome = msgspec.structs.replace(outcome, name=name)
         elif hosted.result is not None:
             output = task.delivery(self._scratch)
@@ -362,6 +422,8 @@ class EnginePool:
             output.unlink()
 
     def _forget(self, *prefixes: str) -> None:
+        for prefix in prefixes:
+            self._resends.pop(prefix, None)
         for name in [name for name in self._kept if name.startswith(prefixes)]:
             del self._kept[name]
 

@@ -38,6 +38,11 @@ class Sites:
         self._lock = threading.Lock()
         self._seen_s: dict[str, float] = {}
         self._surveyed_s = -math.inf
+        self._changed_s = -math.inf
+
+    def note_change(self) -> None:
+        """Note that workers have come or gone, so that earlier answers no longer count."""
+        self._changed_s = time.monotonic()
 
     def note(self, site: str) -> None:
         """Note that a site has just answered."""
@@ -46,16 +51,17 @@ class Sites:
     def current(self) -> set[str]:
         """The sites that have answered lately. Asks the engine's workers from time to time."""
         with self._lock:
-            if time.monotonic() - self._surveyed_s > SURVEY_VALID_S:
+            now_s, changed_s = time.monotonic(), self._changed_s
+            if self._surveyed_s < max(now_s - SURVEY_VALID_S, changed_s):
                 self._survey()
-                self._surveyed_s = time.monotonic()
-            since_s = self._surveyed_s - SURVEY_VALID_S
+                self._surveyed_s = now_s
+            since_s = max(self._surveyed_s - SURVEY_VALID_S, changed_s)
             return {site for site, seen_s in self._seen_s.copy().items() if seen_s >= since_s}
 
     def _survey(self) -> None:
         slots: set[bytes] = set()
         for _ in range(SURVEY_WAVES_MAX):
-            calls = [EngineCall(host.identify, b"")] * self._engine.slots
+            calls = [EngineCall(host.identify, b"")] * max(1, self._engine.slots)
             for future in self._engine.submit(calls):
                 slot = future.result(SURVEY_TIMEOUT_S).told
                 slots.add(slot)
@@ -107,7 +113,7 @@ class SiteSearch:
                     "some workers never got the task, which failed on the others: "
                     + self._first.outcome.failure.message
                 )
-            copies = min(self._engine.slots, 2**declined_waves)
+            copies = min(max(1, self._engine.slots), 2**declined_waves)
             self._wave = self._engine.submit([self._copy(tuple(failures))] * copies)
             declined_waves += 1
             for returned in [future.result() for future in self._wave]:

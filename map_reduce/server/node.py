@@ -142,6 +142,8 @@ log = LazyLogger(__name__)
 DIRECTORY_INTERVAL_S = 1.0
 CACHE_INTERVAL_S = 1.0
 ATTEMPTS_PER_SLOT_MAX = 8
+REMOTE_ATTEMPTS_MAX = 1 << 16
+"""Workers on another cluster can become many more while the node runs."""
 
 
 class Node:
@@ -344,7 +346,9 @@ class Node:
                 is_over=lambda job_id: self.repair.deletions.is_over(job_id),
             ),
             settings=ExecutorSettings(
-                attempts_max=ATTEMPTS_PER_SLOT_MAX * config.slots,
+                attempts_max=REMOTE_ATTEMPTS_MAX
+                if self._remote_workers
+                else ATTEMPTS_PER_SLOT_MAX * config.slots,
                 give_up_s=JOB_UNKNOWN_S,
                 alone=self._alone,
             ),
@@ -422,7 +426,7 @@ class Node:
             note_past=self.history.note,
             final_value=partial(final_value, self.history, self._own),
             ended=self._done.job_ended,
-            has_free_slot=lambda: self._pool.busy() < config.slots,
+            has_free_slot=lambda: self._pool.busy() < self._pool.slots,
             store_stage=partial(store_stage, self.cache, self.blocks, scratch.path),
             allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
             reaches_attempts=self._remote_workers is None,
@@ -617,7 +621,9 @@ class Node:
         return NodeStatus(
             member=self.peers.member,
             pid=os.getpid(),
-            slots=self.config.slots if self._remote_workers is None else self._remote_workers.slots,
+            slots=self.config.slots
+            if self._remote_workers is None
+            else self._remote_workers.slots(),
             gpus=self._gpus,
             slots_busy=len(self._pool.running()),
             blocks=blocks,
@@ -695,6 +701,11 @@ class Node:
         self._masters.watcher.changed(name)
         if self._cache_service is not None:
             self._cache_service.changed(name)
+
+    def follow_remote_workers(self) -> None:
+        """Give jobs as many slots as the workers on another cluster have at each moment."""
+        if self._remote_workers is not None:
+            self._remote_workers.follow(self._directory.resize)
 
     def _nodes_changed(self, nodes: tuple[NodeSlots, ...]) -> None:
         self._masters.nodes_changed(nodes)

@@ -41,10 +41,13 @@ class StartingWorkers(NamedTuple):
 
 class RemoteWorkers(NamedTuple):
     """Describes workers on another cluster: their number, and whether they see the same files as a
-    client. Map outputs stay with them, and reduce tasks find them there."""
+    client. Map outputs stay with them, and reduce tasks find them there. ``follow`` takes a
+    function that is told, now and after each change, how many attempts they should get at a time.
+    """
 
-    slots: int
+    slots: Callable[[], int]
     sees: Callable[[Sequence[FileStamp]], bool]
+    follow: Callable[[Callable[[int], None]], None]
 
 
 class NodeWorkers(NamedTuple):

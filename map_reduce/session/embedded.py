@@ -88,6 +88,7 @@ def _open_session(
     try:
         transport = StandaloneTransport()
         node = Node(transport, cluster=cluster, config=config, workers=workers, alone=True)
+        node.follow_remote_workers()
     except BaseException:
         workers.close()
         raise

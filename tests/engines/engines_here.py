@@ -42,7 +42,7 @@ def small_one() -> Iterator[Any]:
 
 @contextlib.contextmanager
 def dask_here() -> Iterator[Any]:
-    _need("distributed")
+    need("distributed")
     from distributed import Client, LocalCluster
 
     with (
@@ -56,23 +56,31 @@ def dask_here() -> Iterator[Any]:
 
 @contextlib.contextmanager
 def spark_here() -> Iterator[Any]:
-    _need("pyspark")
+    need("pyspark")
+    yield "spark://local[2]"
+    end_java()
+
+
+def end_java() -> None:
+    """Spark's Java process would live as long as this one."""
     from pyspark import SparkContext
 
-    yield "spark://local[2]"
-    # Its Java process would live as long as this one.
     gateway, SparkContext._gateway, SparkContext._jvm = SparkContext._gateway, None, None
     gateway.shutdown()
     gateway.proc.stdin.close()
     gateway.proc.wait(30)
 
 
-@contextlib.contextmanager
-def ray_here() -> Iterator[Any]:
+def need_ray() -> None:
     """Ray listens on the machine's outer address, whatever it is told."""
-    _need("ray")
+    need("ray")
     if set(psutil.net_if_addrs()) != {"lo"}:
         pytest.skip("this machine has a network; scripts/test_engines runs Ray in one without")
+
+
+@contextlib.contextmanager
+def ray_here() -> Iterator[Any]:
+    need_ray()
     import ray
 
     ray.init(num_cpus=2, include_dashboard=False, log_to_driver=False, object_store_memory=1 << 27)
@@ -82,7 +90,7 @@ def ray_here() -> Iterator[Any]:
         ray.shutdown()
 
 
-def _need(package: str) -> None:
+def need(package: str) -> None:
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed; scripts/test_engines installs and runs it")
 

@@ -55,6 +55,14 @@ class NodeDirectory:
         with self._lock:
             return self._nodes
 
+    def resize(self, slots: int) -> None:
+        """Change the slots of this node, which must be the only one."""
+        with self._lock:
+            self._slots = slots
+            old, self._nodes = self._nodes, (self._me,)
+        if old != self.nodes:
+            self._changed(self.nodes)
+
     def refresh(self) -> None:
         """Update the list of nodes. If the walk of the ring fails, nothing changes."""
         try:

@@ -1,0 +1,65 @@
+"""Keeps track of the bytes that stay in an engine, and finds out which of them are lost.
+
+An engine can compute lost bytes again by itself. But a map need not write the same bytes twice: it
+can use random numbers, and it gives records back if it is slow. So a reduce task checks what it
+reads against the checksums of the attempt that the scheduler has accepted.
+"""
+
+from __future__ import annotations
+
+import zlib
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Future
+from itertools import accumulate
+from typing import Any
+
+from map_reduce.engines import Engine, EngineCall, Returned, Slice
+
+
+def running_checksums(output: bytes, sizes: Sequence[int]) -> tuple[int, ...]:
+    """The CRC-32 of a map's output up to the end of each partition."""
+    view, checksum, checksums = memoryview(output), 0, []
+    for size in sizes:
+        checksum, view = zlib.crc32(view[:size], checksum), view[size:]
+        checksums.append(checksum)
+    return tuple(checksums)
+
+
+def is_intact(data: bytes, checksums: tuple[int, int]) -> bool:
+    """Whether these are the bytes that :meth:`KeptBytes.checksums` has described."""
+    before, after = checksums
+    return zlib.crc32(data, before) == after
+
+
+class KeptBytes:
+    """Bytes that the engine keeps, in parts of these sizes. ``kept`` is its reference to them."""
+
+    def __init__(self, kept: Any, sizes: Sequence[int], checksums: Sequence[int] = ()) -> None:
+        self.kept = kept
+        self.probe: Future[Returned] | None = None
+        self._offsets = array("Q", accumulate(sizes, initial=0))
+        self._checksums = array("I", (0, *checksums))
+
+    def slice(self, offset: int = 0, length_bytes: int | None = None) -> Slice:
+        end = self._offsets[-1] if length_bytes is None else offset + length_bytes
+        return Slice(self.kept, offset, end)
+
+    def checksums(self, piece: Slice) -> tuple[int, int]:
+        """The running checksums before and after a slice of whole parts."""
+        first, last = (bisect_left(self._offsets, end) for end in (piece.first, piece.last))
+        return self._checksums[first], self._checksums[last]
+
+
+def probe(engine: Engine, doubted: Iterable[KeptBytes]) -> None:
+    """Give each a ``probe``: a call that fails if the bytes are lost. One that still runs stays."""
+    asked = [each for each in doubted if each.probe is None or each.probe.done()]
+    if asked:
+        calls = [EngineCall(_do_nothing, b"", (each.slice(0, 0),)) for each in asked]
+        for each, future in zip(asked, engine.submit(calls), strict=True):
+            each.probe = future
+
+
+def _do_nothing(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
+    return b"", b""

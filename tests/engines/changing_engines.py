@@ -1,0 +1,113 @@
+"""Real clusters on this machine that start without workers, and whose workers can be killed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from unittest import mock
+
+import psutil
+from engines_here import end_java, need, need_ray
+
+
+class Changing(NamedTuple):
+    """It gets its first worker by itself. ``kill_worker`` kills that one."""
+
+    target: Any
+    add_worker: Callable[[], Any]
+    kill_worker: Callable[[], Any]
+
+
+def dask_cluster(**how):
+    need("distributed")
+    from distributed import LocalCluster
+
+    return LocalCluster(threads_per_worker=1, host="127.0.0.1", dashboard_address=None, **how)
+
+
+@contextlib.contextmanager
+def soon(function):
+    timer = threading.Timer(1, function)
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.join()
+
+
+@contextlib.contextmanager
+def changing_dask():
+    with dask_cluster(n_workers=0) as cluster, soon(lambda: cluster.scale(1)):
+        yield Changing(
+            cluster, lambda: cluster.scale(2), lambda: psutil.Process(cluster.workers[0].pid).kill()
+        )
+
+
+@contextlib.contextmanager
+def changing_ray():
+    need_ray()
+    import ray
+    from ray.cluster_utils import Cluster
+
+    small = {"object_store_memory": 1 << 27}
+    cluster = Cluster(True, head_node_args={"num_cpus": 0, "include_dashboard": False, **small})
+    nodes = []
+
+    def add_node():
+        nodes.append(cluster.add_node(num_cpus=1, wait=False, **small))
+
+    try:
+        ray.init(cluster.address, log_to_driver=False)
+        with soon(add_node):
+            yield Changing(ray, add_node, lambda: cluster.remove_node(nodes[0], False))
+    finally:
+        ray.shutdown()
+        cluster.shutdown()
+
+
+@contextlib.contextmanager
+def spark_session(master, settings):
+    need("pyspark")
+    import pyspark
+    from pyspark.sql import SparkSession
+
+    from map_reduce.engines.on_spark import ON_THIS_MACHINE
+
+    variables = {
+        "SPARK_LOCAL_IP": "127.0.0.1",
+        "SPARK_LOCAL_HOSTNAME": "localhost",
+        "SPARK_HOME": os.path.dirname(pyspark.__file__),
+        "SPARK_SCALA_VERSION": "2.13",
+        "PYSPARK_PYTHON": sys.executable,
+        "PYTHONPATH": os.pathsep.join(sys.path),
+    }
+    settings = ON_THIS_MACHINE | {"spark.executor.memory": "512m"} | settings
+    with mock.patch.dict(os.environ, variables):
+        session = SparkSession.builder.master(master).config(map=settings).getOrCreate()
+        try:
+            yield session
+        finally:
+            session.stop()
+            end_java()
+
+
+@contextlib.contextmanager
+def changing_spark():
+    """Spark adds an executor by itself whenever tasks wait."""
+    allocation = {"enabled": "true", "shuffleTracking.enabled": "true", "executorIdleTimeout": "9m"}
+    settings = {f"spark.dynamicAllocation.{name}": value for name, value in allocation.items()}
+    with spark_session("local-cluster[2,1,512]", settings) as session:
+
+        def kill_executor():
+            driver = psutil.Process(session.sparkContext._gateway.proc.pid)
+            executors = [child for child in driver.children() if child.name() == "java"]
+            min(executors, key=psutil.Process.create_time).kill()
+
+        yield Changing(session, lambda: None, kill_executor)
+
+
+CHANGING = {"dask": changing_dask, "spark": changing_spark, "ray": changing_ray}

@@ -1,0 +1,205 @@
+"""Engines whose workers come and die, and the limits of Dask and Spark."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from changing_engines import CHANGING, dask_cluster, spark_session
+from engines_here import Threads
+
+from map_reduce import ServerInterface
+from map_reduce.engines import EngineCall, Slice, host, opening, size
+from map_reduce.engines.opening import resolve_engine
+from map_reduce.errors import ConfigError, NoNodeError
+from map_reduce.util.scratch import remove_abandoned
+
+WAIT_S = 240
+RECORDS = 600
+
+
+@pytest.fixture(autouse=True)
+def _surroundings(monkeypatch):
+    monkeypatch.delenv("MR_SLOTS", raising=False)
+    monkeypatch.setattr(size, "POLL_S", 0.05)
+    yield
+    remove_abandoned()  # killed workers leave their folders
+
+
+def wait_until(condition):
+    until_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < until_s
+        time.sleep(0.02)
+
+
+def start_large_job(server, reducing=lambda: None):
+    """Its functions, input and map outputs are large, and no map writes the same bytes twice."""
+    ballast = os.urandom(1_500_000)
+
+    def pad(number, item):
+        return [(number % 7, (number, item + os.urandom(ballast[0] + os.urandom(1)[0])))]
+
+    def numbers(key, values):
+        reducing()
+        return [number for number, _ in values]
+
+    return server.startup([os.urandom(8_000) for _ in range(RECORDS)], pad, numbers)
+
+
+EXPECTED = {key: [*range(key, RECORDS, 7)] for key in range(7)}
+
+
+def meet(server, folder, count):
+    """Start a job that ends only if so many of its maps run at the same time."""
+
+    def wait_for_others(number, item):
+        (folder / str(os.getpid())).touch()
+        while len(os.listdir(folder)) < count:
+            time.sleep(0.02)
+        return [(0, 1)]
+
+    return server.startup(range(200), wait_for_others, lambda key, ones: sum(ones))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", CHANGING)
+def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path):
+    reducing, killed = tmp_path / "reducing", tmp_path / "killed"
+
+    def wait_for_the_kill():
+        reducing.touch()
+        while not killed.exists():
+            time.sleep(0.02)
+
+    with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
+        job = start_large_job(server, wait_for_the_kill)
+        cluster.add_worker()
+        wait_until(reducing.exists)
+        wait_until(lambda: server._access.capacity()[0] == 2)
+        cluster.kill_worker()
+        killed.touch()
+        assert job.result(WAIT_S) == EXPECTED
+
+
+class Forgetful(Threads):
+    """Loses all that it keeps when the first reduce task comes."""
+
+    def __init__(self, recomputes):
+        super().__init__()
+        self.recomputes = recomputes
+        self.lock = threading.Lock()
+        self.kept = []
+        self.has_lost = False
+
+    def run(self, call):
+        with self.lock:
+            if not self.has_lost and any(kept["call"].slices for kept, _, _ in call.slices):
+                self.has_lost = True
+                for kept in self.kept:
+                    del kept["bytes"]
+        told, data = self.execute(call)
+        self.kept.append(kept := {"call": call, "bytes": data})
+        return super().run(EngineCall(lambda *_: (told, kept), b""))
+
+    def execute(self, call):
+        for kept, _, _ in call.slices:
+            if "bytes" not in kept and self.recomputes:
+                kept["bytes"] = self.execute(kept["call"])[1]
+        data = [kept["bytes"][first:last] for kept, first, last in call.slices]
+        return call.function(call.argument, data)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("recomputes", [False, True])
+def test_lost_bytes_are_made_again(recomputes):
+    engine = Forgetful(recomputes)
+    with ServerInterface(engine, quiet=True) as server:
+        assert start_large_job(server).result(WAIT_S) == EXPECTED
+    assert engine.has_lost
+
+
+@pytest.mark.long
+def test_every_thread_of_an_executor_is_used(tmp_path):
+    threads = min(os.cpu_count() + 2, 12)
+    with ThreadPoolExecutor(threads) as executor, ServerInterface(executor, quiet=True) as server:
+        assert meet(server, tmp_path, threads).result(WAIT_S) == {0: 200}
+
+
+@pytest.mark.long
+def test_slots_that_come_later_are_used(tmp_path):
+    engine = Threads()
+    engine.slots, engine.slots_per_process, engine.threads = 0, 6, ThreadPoolExecutor(6)
+    with ServerInterface(engine, quiet=True) as server:
+        engine.slots = 6
+        wait_until(lambda: server._access.capacity()[0] == 6)
+        assert meet(server, tmp_path, 6).result(WAIT_S) == {0: 200}
+
+
+def test_an_engine_that_stays_empty_is_given_up(monkeypatch):
+    monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(opening, "FIRST_WORKER_S_MAX", 0)
+    engine, closed = Threads(), threading.Event()
+    engine.slots, engine.run, engine.close = 0, lambda call: closed.wait(), closed.set
+    with pytest.raises(NoNodeError, match="no workers"):
+        ServerInterface(engine)
+
+
+CONNECT_SESSION = type("SparkSession", (), {"__module__": "pyspark.sql.connect.session"})()
+
+
+@pytest.mark.parametrize("given", ["sc://127.0.0.1:15002", CONNECT_SESSION])
+def test_spark_connect_is_refused(given):
+    with pytest.raises(ConfigError, match=r"Spark Connect .* no RDDs"):
+        ServerInterface(given)
+
+
+def join(argument, inputs):
+    return b"".join([argument, *inputs]), b""
+
+
+@pytest.mark.long
+def test_dask_by_its_address_needs_no_task_for_each_pair():
+    with dask_cluster(n_workers=2, processes=False, protocol="tcp") as cluster:
+        engine = resolve_engine(cluster.scheduler_address)
+        maps = engine.submit([EngineCall(host.keep, bytes(range(20)))] * 20)
+        kept = [future.result(WAIT_S).kept for future in maps]
+        reads = [tuple(Slice(each, n, n + 1) for each in kept) for n in range(20)]
+        reduces = engine.submit([EngineCall(join, b"", slices) for slices in reads])
+        assert [each.result(WAIT_S).told for each in reduces] == [
+            bytes([n]) * 20 for n in range(20)
+        ]
+        assert cluster.scheduler.n_tasks <= 2 * (20 + 20)
+        engine.close()
+
+
+@pytest.mark.long
+def test_dask_with_tls(tmp_path):
+    dask = pytest.importorskip("dask")
+    security = pytest.importorskip("distributed").Security.temporary()
+    settings = {}
+    for name in ("ca_file", "client_cert", "client_key"):
+        (tmp_path / name).write_text(getattr(security, f"tls_{name}"))
+        key = "ca-file" if name == "ca_file" else name.replace("_", ".")
+        settings[f"distributed.comm.tls.{key}"] = str(tmp_path / name)
+    with dask_cluster(n_workers=1, processes=False, protocol="tls", security=security) as cluster:
+        with pytest.raises(ConfigError, match=r"distributed\.comm\.tls"):
+            ServerInterface(cluster.scheduler_address)
+        with dask.config.set(settings), ServerInterface(cluster.scheduler_address) as server:
+            assert start_large_job(server).result(WAIT_S) == EXPECTED
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_spark_takes_and_returns_more_than_its_limits():
+    limits = {"spark.rpc.message.maxSize": "1", "spark.driver.maxResultSize": "2m"}
+    with spark_session("local-cluster[1,2,512]", limits) as session:
+        engine = resolve_engine(session)
+        arguments = [os.urandom(2_200_000), b"small"]
+        futures = engine.submit([EngineCall(join, argument) for argument in arguments])
+        assert [future.result(WAIT_S).told for future in futures] == arguments
+        engine.close()
