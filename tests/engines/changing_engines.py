@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -31,12 +32,12 @@ def dask_cluster(**how):
 
 @contextlib.contextmanager
 def soon(function):
-    timer = threading.Timer(1, function)
-    timer.start()
-    try:
+    """The thread stays, since Ray's processes end with the thread that has started them."""
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(time.sleep, 1)
+        called = thread.submit(function)
         yield
-    finally:
-        timer.join()
+        called.result()
 
 
 @contextlib.contextmanager
@@ -54,7 +55,8 @@ def changing_ray():
     from ray.cluster_utils import Cluster
 
     small = {"object_store_memory": 1 << 27}
-    cluster = Cluster(True, head_node_args={"num_cpus": 0, "include_dashboard": False, **small})
+    head = {"num_cpus": 0, "include_dashboard": False, **small}
+    cluster = Cluster(True, head_node_args=head, shutdown_at_exit=False)
     nodes = []
 
     def add_node():
