@@ -59,6 +59,13 @@ class DataSource(Protocol):
             MapReduceError: the question cannot be answered; the error says why.
         """
 
+    def cancel(self, job_id: str) -> None:
+        """Cancel a job, without waiting for its end.
+
+        Raises:
+            MapReduceError: the job cannot be cancelled; the error says why.
+        """
+
 
 class CachedResponse(NamedTuple):
     """An answer as it is sent: JSON packed by gzip, and a tag that identifies it."""
@@ -67,6 +74,8 @@ class CachedResponse(NamedTuple):
     tag: str
     is_final: bool = False
     """Whether the source was asked after the server began to close."""
+    fetched_s: float | None = None
+    """When its values were fetched, in monotonic seconds. None if it has no values."""
 
 
 class _CacheEntry:
@@ -74,6 +83,7 @@ class _CacheEntry:
         self.refresh_lock = threading.Lock()
         self.response: CachedResponse | None = None
         self.values: Any = None  # the last ones without a problem
+        self.fetched_s: float | None = None
         self.expires_s = 0.0
         self.requested_s = -OPEN_S
         self.final_sent = threading.Event()
@@ -124,6 +134,10 @@ class ResponseCache:
             None, "the cluster has not answered yet; this page asks again", False
         )
 
+    def age_s(self, response: CachedResponse) -> float:
+        """Return how old the values of a response are."""
+        return 0.0 if response.fetched_s is None else self._now_s() - response.fetched_s
+
     def mark_sent(self, question: str, response: CachedResponse) -> None:
         """Note that a page has received this response."""
         with self._lock:
@@ -154,6 +168,7 @@ class ResponseCache:
         before_s, problem, gone = self._cpu_s(), "", False
         try:
             entry.values = self._source.answer(question)
+            entry.fetched_s = self._now_s()
         except KeyError:
             with self._lock:
                 self._entries.pop(question, None)
@@ -163,7 +178,9 @@ class ResponseCache:
         except Exception as error:  # a defect in this library: the page reports it and continues
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
-        entry.response = _encode_response(entry.values, problem, gone)._replace(is_final=is_final)
+        entry.response = _encode_response(entry.values, problem, gone)._replace(
+            is_final=is_final, fetched_s=entry.fetched_s
+        )
         rest_s = (self._cpu_s() - before_s) / SHARE_MAX
         entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, rest_s))
 

@@ -8,7 +8,12 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.dashboard.cache import DataSource
-from map_reduce.client.dashboard.sources import ON_TERMINAL, PastJobsCache, merge_with_past
+from map_reduce.client.dashboard.sources import (
+    ON_TERMINAL,
+    PastJobsCache,
+    merge_with_past,
+    sort_jobs,
+)
 from map_reduce.client.dashboard.views import job_entry, job_page_view
 from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import find_past_job, open_script_history
@@ -48,6 +53,15 @@ class ScriptSource:
             raise NoNodeError("no cluster is known here, so there is no ring to see")
         raise KeyError(question)
 
+    def cancel(self, job_id: str) -> None:
+        with self._lock:
+            is_in_script = job_id in self._jobs
+        if is_in_script or self._cluster is None:
+            raise JobLostError(
+                "this job is not on a cluster; to stop it, press Ctrl-C in its script"
+            )
+        self._cluster.cancel(job_id)
+
     def _all_jobs(self) -> dict[str, Any]:
         scripts = self._scan()
         view: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
@@ -59,8 +73,8 @@ class ScriptSource:
             for script in scripts
             for line in script.node.jobs
         ]
-        jobs = merge_with_past(jobs, self._past.lines())
-        jobs = sorted([*jobs, *view["jobs"]], key=lambda job: job["state"] in ENDED)
+        jobs = [{**job, "is_local": True} for job in merge_with_past(jobs, self._past.lines())]
+        jobs = sort_jobs([*jobs, *view["jobs"]])
         return {**view, "jobs": jobs, "scripts": len(scripts)}
 
     def _job(self, job_id: str) -> dict[str, Any] | None:

@@ -25,6 +25,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.client.dashboard.auth import SessionStore, host_name
 from map_reduce.client.dashboard.cache import WAIT_S_MAX, DataSource, ResponseCache
+from map_reduce.errors import MapReduceError
+from map_reduce.messages import names
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
@@ -58,6 +60,10 @@ WRITE_BUFFER_BYTES = 1 << 17
 
 SESSION_HEADER = "X-Map-Reduce-Session"
 """A custom header: other sites cannot make a browser send it."""
+
+
+AGE_HEADER = "X-Map-Reduce-Age"
+"""The age of an answer's values in seconds. It is not in the body, whose tag must not change."""
 
 
 CONTENT_TYPES = {
@@ -99,14 +105,14 @@ class DashboardServer:
         outside = [name for name in reached_by if "://" in name]
         self._outside = f"{outside[0].rstrip('/')}/" if outside else ""
         hosts = [name.partition("://")[2].partition("/")[0] for name in outside]
-        names = [name for name in reached_by if name not in outside]
-        self._sessions = SessionStore(filter(None, [*map(host_name, hosts), *names]))
+        plain = [name for name in reached_by if name not in outside]
+        self._sessions = SessionStore(filter(None, [*map(host_name, hosts), *plain]))
         self._cache = ResponseCache(source)
         self._server = WebServer(
             "the dashboard",
             HOST,
             port,
-            partial(_Handler, _files(), self._sessions, self._cache),
+            partial(_Handler, _files(), self._sessions, self._cache, source),
             requests_max=REQUESTS_MAX,
             request_s_max=REQUEST_S_MAX,
         )
@@ -156,11 +162,13 @@ class _Handler(BaseHTTPRequestHandler):
         files: dict[str, _PageFile],
         sessions: SessionStore,
         cache: ResponseCache,
+        source: DataSource,
         *details: Any,
     ) -> None:
         self._files = files
         self._sessions = sessions
         self._cache = cache
+        self._source = source
         super().__init__(*details)
 
     def setup(self) -> None:
@@ -182,13 +190,14 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(path.removeprefix("answers/"))
 
     def do_POST(self) -> None:
-        """``/enter`` with a link's key returns a session, ``/link`` the key of another link."""
-        key = self._body()
+        """``/enter`` with a link's key returns a session, ``/link`` the key of another link.
+        ``/cancel`` with a job's id cancels the job."""
+        body = self._body()
         refusal = self._sessions.refusal(self.headers, opens_page=False)
         if refusal is not None:
             self._send_text(HTTPStatus.FORBIDDEN, refusal)
         elif self.path == "/enter":
-            session = None if key is None else self._sessions.redeem(key)
+            session = None if body is None else self._sessions.redeem(body)
             if session is None:
                 self._send_text(
                     HTTPStatus.FORBIDDEN,
@@ -196,10 +205,25 @@ class _Handler(BaseHTTPRequestHandler):
                 )
             else:
                 self._send_json(session)
-        elif self.path != "/link":
+        elif self.path == "/link":
+            if self._check_session():
+                self._send_json(self._sessions.new_key())
+        elif self.path == "/cancel":
+            if self._check_session():
+                self._cancel(body or "")
+        else:
             self._send_text(HTTPStatus.NOT_FOUND, "there is no such page")
-        elif self._check_session():
-            self._send_json(self._sessions.new_key())
+
+    def _cancel(self, job_id: str) -> None:
+        if not names.is_job_id(job_id):
+            self._send_text(HTTPStatus.BAD_REQUEST, "this is not the id of a job")
+            return
+        try:
+            self._source.cancel(job_id)
+        except MapReduceError as error:
+            self._send_text(HTTPStatus.CONFLICT, str(error))
+        else:
+            self._send_json(job_id)
 
     def _check_session(self) -> bool:
         """Whether the request has a valid session. If not, refuse it."""
@@ -222,6 +246,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_text(HTTPStatus.NOT_FOUND, "there is no such answer")
             return
         headers = {"ETag": f'"{response.tag}"', "Connection": self._connection()}
+        headers[AGE_HEADER] = f"{self._cache.age_s(response):.1f}"
         if self.headers.get("If-None-Match") == f'"{response.tag}"':
             self._send(HTTPStatus.NOT_MODIFIED, "", b"", headers)
         else:

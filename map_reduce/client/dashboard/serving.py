@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 import tempfile
 import threading
@@ -41,7 +42,7 @@ def start_dashboard(
     def command_of(job_id: str) -> str:
         return current_command() if any(job.id == job_id for job in list(started)) else ""
 
-    where = "inside this program" if access.is_embedded else f"cluster {access.cluster_id[:8]}"
+    where = "inside this program" if access.is_embedded else cluster_label(access.cluster_id)
     server = DashboardServer(ClusterSource(access, where, command_of), port=port)
     access.close_first(partial(server.close, DRAIN_S_MAX))
     return server
@@ -66,7 +67,7 @@ def serve(
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:
             cleanup.callback(access.close)
-            cluster = ClusterSource(access, f"cluster {access.cluster_id[:8]}")
+            cluster = ClusterSource(access, cluster_label(access.cluster_id))
         server = DashboardServer(ScriptSource(cluster), port=port, reached_by=host_names)
         cleanup.callback(server.close)
         print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")
@@ -75,6 +76,12 @@ def serve(
             cleanup.enter_context(open_in_browser(server.link()))
         threading.Event().wait()
     return 0
+
+
+def cluster_label(cluster_id: str) -> str:
+    """Return the name of a cluster for people. Only a random id is shortened."""
+    is_random = re.fullmatch(r"[0-9a-f]{32}", cluster_id)
+    return f"cluster {cluster_id[:8] if is_random else cluster_id}"
 
 
 def has_screen() -> bool:

@@ -37,6 +37,7 @@ from map_reduce.client.history.sources import (
 from map_reduce.errors import ClusterError, JobLostError
 from map_reduce.messages import (
     ENDED,
+    CancelJob,
     Figures,
     GetNode,
     GetTasks,
@@ -203,10 +204,15 @@ class ClusterSource:
             values = self._watch_prints(job_id).view()
         elif kind == "job" and names.is_job_id(job_id):
             values = self._watch_job(job_id).view()
-            values = {**values, "runs": self._past.other_runs(values)}
+            values = {**values, "runs": self._past.other_runs(values), "can_cancel": True}
         else:
             raise KeyError(question)
         return {**values, "where": self._where}
+
+    def cancel(self, job_id: str) -> None:
+        """Cancel a job. Raises JobLostError, ClusterError."""
+        if not JobPoller(self._access, job_id, None).send(CancelJob(job_id)):
+            raise JobLostError("no node knows this job any more")
 
     def _all_jobs(self) -> dict[str, Any]:
         survey = self._survey
@@ -288,7 +294,12 @@ def merge_with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list
             job if line is None else {**job, **past_job_entry(line), "master": job["master"]}
         )
     merged += map(past_job_entry, ended.values())
-    return sorted(merged, key=lambda job: (job["state"] in ENDED, -(job["ended_at_s"] or 0.0)))
+    return sort_jobs(merged)
+
+
+def sort_jobs(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return running jobs first, then the others, beginning with the last that has ended."""
+    return sorted(jobs, key=lambda job: (job["state"] in ENDED, -(job["ended_at_s"] or 0.0)))
 
 
 class JobViewCache:

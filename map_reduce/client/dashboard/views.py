@@ -196,7 +196,8 @@ def _tasks_view(tasks: JobTasks) -> JsonObject:
         "per_bar": tasks.per_bar,
         "slow": [
             {
-                "name": f"{slow.phase} {slow.task}" + (f", from {slow.first}" * bool(slow.first)),
+                "name": f"{slow.phase} task {slow.task}",
+                "first": slow.first,
                 "node": str(slow.node),
                 "for_s": slow.for_s,
                 "expected_s": slow.expected_s,

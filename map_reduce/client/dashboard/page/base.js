@@ -19,8 +19,18 @@ function build(element, attributes, children) {
 export const h = (tag, attributes, ...children) => build(document.createElement(tag), attributes, children);
 export const s = (tag, attributes, ...children) => build(document.createElementNS(SVG, tag), attributes, children);
 
-/** A user's text. Its writing direction does not affect the text around it. */
-export const user = (text) => h("bdi", {}, text);
+const COLOUR_CODES = /\x1b\[[0-9;?]*[A-Za-z]/g;
+
+/** A user's text, without codes for terminals. Its writing direction does not affect the text around it. */
+export const user = (text) => h("bdi", {}, String(text).replace(COLOUR_CODES, ""));
+
+/** A table whose rows become blocks on a narrow screen. ``columns``: [head, class]. ``rows``: lists of cells. */
+export const table = (columns, rows) => h("div", { class: "scroll" }, h("table", { class: "stacks" },
+  h("thead", {}, h("tr", {}, columns.map(([head, kind]) => h("th", { class: kind, scope: "col" }, head)))),
+  h("tbody", {}, rows.map((cells) => h("tr", {}, cells.map((cell, at) => h("td", { class: columns[at][1], "data-head": columns[at][0] }, cell)))))));
+
+/** What the marks of a chart mean. ``entries``: [class of the mark, text]; false ones are left out. */
+export const legend = (...entries) => h("div", { class: "legend" }, entries.filter(Boolean).map(([kind, text]) => h("span", {}, kind && h("i", { class: kind }), text)));
 
 /** Draw a part of the page again if its data has changed. */
 export function part(element, draw) {
@@ -63,22 +73,40 @@ async function ask(path, options = {}) {
 
 export const newKey = async () => (await ask("link", { method: "POST" })).json();
 
-/** Repeat a question while the page is visible. Returns a function that stops this. */
+export const cancelJob = (id) => ask("cancel", { method: "POST", body: id });
+
+const OLD_S = 15;
+const SLOW = "The cluster is slow to answer.";
+const NO_ANSWER = "The dashboard does not answer: its program has ended, or the connection to it is cut.";
+
+/**
+ * Repeat a question while the page is visible. Returns a function that stops this.
+ * ``tell`` gets each new answer, with ``asOf``: when the latest values were fetched, in ms.
+ */
 export function follow(question, seconds, tell) {
-  let timer, tag, ended = false;
+  let timer, tag, asOf, ended = false;
   const next = async () => {
     clearTimeout(timer);
     if (ended || document.hidden) return;
     let again = seconds;
+    const report = (problem, closed) => {
+      tag = undefined; // the next answer must be told, also if it is the same
+      if (!ended) tell({ problem, closed, asOf });
+    };
+    const late = setTimeout(report, OLD_S * 1000, SLOW);
     try {
       const reply = await ask(`answers/${question}`, { headers: tag ? { "If-None-Match": tag } : {} });
+      const age = Number(reply.headers.get("X-Map-Reduce-Age"));
+      const answer = reply.status === 200 ? await reply.json() : null;
       tag = reply.headers.get("ETag");
-      if (reply.status === 200 && !ended) again = tell(await reply.json()) ?? seconds;
+      if (answer ? answer.values : asOf) asOf = Date.now() - age * 1000;
+      if (answer && !ended) again = tell({ ...answer, asOf }) ?? seconds;
+      if (age > OLD_S && !answer?.problem) report(SLOW);
+      if (answer?.problem) tag = undefined;
     } catch (error) {
-      if (error instanceof TypeError) tell({ problem: "The dashboard does not answer: it has ended, or the way to it is cut. What you see is the last that it told." });
-      else if (!ended) tell({ problem: error.message, closed: error instanceof Closed });
-      tag = undefined;
+      report(error instanceof TypeError ? NO_ANSWER : error.message, error instanceof Closed);
     }
+    clearTimeout(late);
     if (!ended && again) timer = setTimeout(next, again * 1000);
   };
   document.addEventListener("visibilitychange", next);
@@ -134,6 +162,15 @@ export function left(span) {
 }
 
 export const clock = (seconds, timeStyle = "short") => new Date(seconds * 1000).toLocaleString([], { dateStyle: "medium", timeStyle });
+
+/** The time of day, with the date if that is not today. */
+export function moment(ms) {
+  const date = new Date(ms);
+  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString([], { timeStyle: "short" }) : clock(ms / 1000);
+}
+
+export const percent = (share) => `${Math.floor(share * 100)} %`;
+export const sentence = (text) => `${/^[a-z]+ /.test(text) ? text[0].toUpperCase() + text.slice(1) : text}${/[.!?]$/.test(text) ? "" : "."}`;
 
 // ---------------------------------------------------------------- a label beside the pointer
 

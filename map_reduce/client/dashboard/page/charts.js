@@ -10,7 +10,7 @@ function secondsSteps(most, about) {
 }
 
 const KINDS = {
-  map: "map", reduce: "reduce", failed: "failed or lost", stopped: "not needed any more", running: "running",
+  map: "map", reduce: "reduce", failed: "failed or lost", stopped: "stopped or moved", running: "still running",
 };
 
 /** Which attempts ran where and when: a row for each slot, grouped by node. */
@@ -22,11 +22,14 @@ export function timeline(line, now, phase, width) {
   const high = Math.max(1, Math.min(18, Math.floor(420 / rows)));
   const gap = high > 4 ? 2 : 0;
   const apart = high > 4 ? 7 : high > 2 ? 2 : 0;
-  const named = names.size > 1 && high * (rows / names.size) + apart >= 13 && width > 560;
-  const from = named ? 132 : 0;
+  const named = names.size > 1 && high * (rows / names.size) + apart >= 13;
+  const above = named && width <= 560; // there is no room for names beside the rows
+  const letters = Math.min(above ? 40 : 30, Math.max(...[...names.keys()].map((node) => node.length)));
+  const from = named && !above ? Math.ceil(letters * 7.4) + 12 : 0;
   const top = [];
   let y = 0;
   for (const lanes of names.values()) {
+    if (above) y += 16;
     for (const row of lanes) { top[row] = y; y += high; }
     y += apart;
   }
@@ -63,17 +66,17 @@ export function timeline(line, now, phase, width) {
   s("path", { class: "lane", d: ground }),
   ticks.map((tick) => s("line", { class: "axis", x1: x(tick * 1000), x2: x(tick * 1000), y1: 0, y2: height + 4 })),
   Object.entries(paths).map(([kind, parts]) => s("path", { class: kind !== "running" ? `of-${kind}` : phase === "map" || phase === "reduce" ? `of-${phase} of-running` : "of-stopped", d: parts.join("") })),
-  named && [...names].map(([node, lanes]) => s("text", { x: 0, y: top[lanes[0]] + (high * lanes.length) / 2 + 3 }, node.length > 20 ? `…${node.slice(-19)}` : node)),
+  named && [...names].map(([node, lanes]) => s("text", { x: 0, y: top[lanes[0]] + (above ? -4 : (high * lanes.length) / 2 + 3) }, node.length > letters ? `${node.slice(0, letters - 7)}…${node.slice(-6)}` : node)),
   ticks.map((tick) => {
     const at = x(tick * 1000);
-    return at < width - 12 && s("text", { x: at, y: height + 18, "text-anchor": tick ? "middle" : "start" }, tick ? time(tick) : "0");
+    return at < width - 24 && s("text", { x: at, y: height + 18, "text-anchor": tick ? "middle" : "start" }, tick ? time(tick) : "0");
   }));
 }
 
 /** One curve over time; points are [ms, value]. */
 export function curve(points, end, width, label) {
   const height = 120;
-  const most = Math.max(...points.map((point) => point[1]), 1e-9);
+  const most = Math.max(...points.map((point) => point[1])) || 1;
   const x = (ms) => ((width - 1) * ms) / Math.max(end, 1);
   const y = (value) => height - ((height - 16) * value) / most;
   const way = points.map(([ms, value], n) => `${n ? "L" : "M"}${x(ms).toFixed(1)} ${y(value).toFixed(1)}`).join("");

@@ -1,13 +1,17 @@
 // Shows one job: its progress, its errors and its cost.
 
-import { clock, count, follow, h, left, many, part, short, size, time, user } from "./base.js";
+import { cancelJob, clock, count, follow, h, left, legend, many, part, percent, sentence, short, size, table, time, user } from "./base.js";
 import { bars, curve, flame, timeline } from "./charts.js";
 
 export const ENDED = ["done", "failed", "cancelled"];
 const STATES = { map: "mapping", reduce: "reducing" };
 const IDLE = ["waiting", "skipped", "not run"];
 
-export const state = (name) => h("span", { class: `state ${name}` }, STATES[name] ?? name);
+const PROFILE_S_MIN = 0.3; // less is a handful of samples, mostly of the start of a worker
+const SKIPPED_SHOWN_MAX = 10;
+
+export const stateName = (name) => STATES[name] ?? name;
+export const state = (name) => h("span", { class: `state ${name}` }, stateName(name));
 
 /** ``scale``: the length of the time axis, to compare two jobs. */
 export function jobView(main, id, told, scale = null) {
@@ -19,15 +23,17 @@ export function jobView(main, id, told, scale = null) {
   };
   main.replaceChildren(...[
     section("title", drawTitle, "div", { class: "title" }),
+    section("trouble", drawTrouble, "section", { class: "card trouble" }),
     section("failure", drawFailure, "section", { class: "card failure" }),
     section("far", drawProgress),
     section("stages", drawStages),
+    section("skipped", drawSkipped),
     section("timeline", drawTimeline),
     h("div", { class: "columns" }, section("pace", drawPace), section("partitions", drawPartitions)),
     section("slow", drawSlow),
     section("cost", drawCost),
     section("profile", drawProfile),
-    h("div", { class: "columns" }, section("counters", drawCounters), section("skipped", drawSkipped)),
+    section("counters", drawCounters),
     main.id === "main" && prints(id),
     section("runs", drawRuns),
   ].filter(Boolean));
@@ -54,7 +60,8 @@ export function jobView(main, id, told, scale = null) {
     const uneven = tasks?.partitions.length > 1 && tasks.partitions.some(Boolean);
     const half = whole >= 818 && points.length && uneven ? Math.floor((whole - 18) / 2 - frame) : wide;
     const values = {
-      title: { id: job.id, name: job.name, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, waits: job.waiting_for },
+      title: { id: job.id, name: job.name, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, owner: job.owner, cancels: job.can_cancel && !over },
+      trouble: !over && trouble(job),
       failure: job.failure && { failure: job.failure, command: job.command, id: job.id },
       far: { state: job.state, progress, pipeline, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
       stages: pipeline,
@@ -64,7 +71,7 @@ export function jobView(main, id, told, scale = null) {
       slow: !over && tasks?.slow.length && { slow: tasks.slow },
       cost: { report, explanation, progress, over, memory: Math.max(0, ...(job.timeline?.marks ?? []).map((mark) => mark[5])) },
       profile: job.stacks?.length > 0 && { stacks: job.stacks, wide },
-      counters: job.counters.length && { counters: job.counters },
+      counters: job.counters.length && { counters: job.counters, over },
       skipped: job.skipped.total && job.skipped,
       runs: main.id === "main" && job.runs?.length > 0 && { id: job.id, runs: job.runs, time_s: progress.elapsed_s },
     };
@@ -87,11 +94,56 @@ export function jobView(main, id, told, scale = null) {
 const lastMoment = (line) => Math.max(0, ...(line?.spans ?? []).map((span) => span[2]), ...(line?.marks ?? []).map((mark) => mark[0]));
 
 function drawTitle(job) {
-  const master = job.master && !job.master.startsWith("embedded:") && [", its master is ", user(job.master), job.masters > 1 && ` (the ${job.masters}th in turn)`.replace("2th", "2nd").replace("3th", "3rd")];
+  const facts = [
+    job.owner && ["started by ", user(job.owner)],
+    job.ended && `ended ${clock(job.ended, "medium")}`,
+    job.master && !job.master.startsWith("embedded:") && ["managed by node ", user(job.master)],
+    job.masters > 1 && `taken over ${job.masters === 2 ? "once" : `${job.masters - 1} times`}`,
+  ];
   return [
     h("h1", {}, user(job.name)), state(job.state),
-    h("span", { class: "note" }, h("code", { title: job.id }, job.id.slice(0, 12)), job.ended && `, ended ${clock(job.ended, "medium")}`, master),
-    job.waits.length > 0 && h("span", { class: "note" }, "It waits for nodes that keep its record and do not answer: ", user(job.waits.join(", "))),
+    job.cancels && h("button", { type: "button", class: "danger", "data-key": "cancel", onclick: () => confirmCancel(job) }, "Cancel job"),
+    h("span", { class: "note" }, h("code", { title: job.id }, job.id.slice(0, 8)), facts.filter(Boolean).map((fact) => [" · ", fact])),
+  ];
+}
+
+function confirmCancel(job) {
+  const outcome = h("p", { class: "ill", role: "alert" });
+  const cancel = async ({ target }) => {
+    target.disabled = true;
+    try {
+      await cancelJob(job.id);
+      dialog.close();
+    } catch (error) {
+      outcome.textContent = `The job was not cancelled. ${sentence(error.message || "open the page by a new link")}`;
+      target.disabled = false;
+    }
+  };
+  const dialog = h("dialog", { class: "card", "aria-label": "Cancel this job?", onclose: () => dialog.remove() },
+    h("h2", {}, "Cancel this job?"),
+    h("p", {}, h("strong", {}, user(job.name)), job.owner && [", started by ", user(job.owner)]),
+    h("p", {}, "Its tasks stop, and the program that waits for it gets an error. This cannot be undone."),
+    outcome,
+    h("div", { class: "buttons" },
+      h("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, "Keep it running"),
+      h("button", { type: "button", class: "danger", onclick: cancel }, "Yes, cancel it")));
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+/** The job's nodes that have a problem, and those that it waits for; null if there are none. */
+function trouble(job) {
+  const used = new Set([job.master, ...(job.timeline?.lanes ?? []).map(([node]) => node)]);
+  const nodes = [...new Set((job.health?.problems ?? []).flatMap((problem) => problem.nodes))].filter((node) => used.has(node));
+  return nodes.length || job.waiting_for.length ? { nodes, waits: job.waiting_for } : null;
+}
+
+function drawTrouble(about) {
+  if (!about) return [];
+  const { nodes, waits } = about;
+  return [
+    nodes.length > 0 && h("p", {}, h("strong", {}, `This job has used ${nodes.length > 1 ? "nodes that have" : "a node that has"} a problem: `), user(nodes.join(", ")), ". Work that is lost there runs again on other nodes."),
+    waits.length > 0 && h("p", {}, h("strong", {}, "This job cannot go on until more of these nodes answer: "), user(waits.join(", ")), ". They store its state."),
   ];
 }
 
@@ -125,8 +177,8 @@ function drawFailure(about) {
       h("h3", {}, "What to do next"),
       failure.notes.map((note) => h("p", {}, user(note))), failure.advice && h("p", {}, failure.advice),
     ],
-    failure.output && [h("h3", {}, "The last that this task has printed"), h("pre", { class: "record" }, user(failure.output))],
-    failure.replays && [h("h3", {}, "This record once more, under a debugger"), commandLine(`map-reduce replay ${id.slice(0, 12)} --pdb`)],
+    failure.output && [h("h3", {}, "What this task printed last"), h("pre", { class: "record" }, user(failure.output))],
+    failure.replays && [h("h3", {}, "Debug this record"), commandLine(`map-reduce replay ${id.slice(0, 8)} --pdb`)],
     command && [h("h3", {}, "Run it again"), commandLine(command)],
     h("details", {}, h("summary", {}, "The whole message"), h("pre", {}, user(failure.text))),
   ];
@@ -136,15 +188,18 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
   const mapped = progress.bytes_total && phase === "map" ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
-  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a master" : left(span);
+  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : left(span);
   const hasLaterStages = pipeline && pipeline.current < pipeline.rows.length;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
-  const position = pipeline?.position ?? [`map ${count(progress.maps[0])} of ${count(progress.maps[1])}`, progress.reduces[1] > 0 && ` · reduce ${count(progress.reduces[0])} of ${count(progress.reduces[1])}`];
+  // The number of map tasks grows while a job runs, since large ones are split. So it is not shown as a total.
+  const position = pipeline ? h("span", {}, pipeline.position) : legend(
+    ["map", `map: ${percent(parts[0])} of the input, ${many(progress.maps[0], "task")} done`],
+    ["reduce", progress.reduces[1] > 0 ? `reduce: ${count(progress.reduces[0])} of ${many(progress.reduces[1], "task")} done` : `reduce: ${phase === "done" ? "done" : "not started"}`]);
   return [
     h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "How far it is", "aria-valuenow": Math.round(progress.fraction * 100) },
       parts.map((done) => h("span", {}, h("i", { "--part": done })))),
     h("div", { class: "under" },
-      h("span", {}, position),
+      position,
       h("strong", {}, what, span && hasLaterStages && " in this stage")),
     tasks?.waiting > 0 && h("p", { class: "note" }, `${many(tasks.waiting, "task")} ${tasks.waiting === 1 ? "waits" : "wait"}: `, user(tasks.why)),
   ];
@@ -169,15 +224,15 @@ function drawStages(pipeline) {
 function drawTimeline(about) {
   if (!about) return [];
   const { line, end, phase, wide, masters } = about;
-  const kinds = new Set(line.spans.map((span) => (span[5] === "running" ? phase : span[5])));
+  const kinds = new Set(line.spans.map((span) => span[5]));
   const chart = timeline(line, end, phase, wide);
   return chart && [
-    h("h2", {}, "Time line", h("small", {}, `a row for each of ${many(line.lanes.length, "slot")}`, masters > 1 && ", since the last master took over")),
+    h("h2", {}, "Time line", h("small", {}, "each bar is a task, and each row a slot that runs one task at a time", masters > 1 && "; since another node took the job over")),
     h("div", {}, chart),
-    h("div", { class: "legend" },
-      [["map", "map"], ["reduce", "reduce"], ["failed", "failed or lost"], ["stopped", "not needed any more"]]
-        .filter(([kind]) => kinds.has(kind)).map(([kind, text]) => h("span", {}, h("i", { class: kind }), text)),
-      line.hidden > 0 && h("span", {}, `${many(line.hidden, "attempt")} ran on slots that have no row`)),
+    legend(
+      ...[["map", "finished map task"], ["reduce", "finished reduce task"], ["failed", "failed or lost"], ["stopped", "stopped or moved"]].filter(([kind]) => kinds.has(kind)),
+      kinds.has("running") && [`${phase in STATES ? phase : "stopped"} pale`, "still running"],
+      line.hidden > 0 && ["", `${many(line.hidden, "task")} ran in slots that are not shown`]),
   ];
 }
 
@@ -191,7 +246,7 @@ function pace(marks, end) {
     points.push([(mark[0] + last[0]) / 2, Math.max(0, ((mark[1] - last[1]) * 1000) / (mark[0] - last[0]))]);
     last = mark;
   }
-  return points.length > 2 ? points : [];
+  return points.length > 2 && points.some(([, rate]) => rate > 0) ? points : [];
 }
 
 function drawPace(about) {
@@ -210,6 +265,7 @@ function drawPartitions(about) {
   return [
     h("h2", {}, stage ? `Partitions of stage ${stage}` : "Partitions", h("small", {}, `the largest has ${skew.toFixed(1)} times the mean`)),
     bars(sizes, half, size, name),
+    legend(["map", "data for one group of keys"], ["dashed", "mean"]),
     !stage && reduce.count > 0 && h("p", { class: "note" }, `They make ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `of ${size(reduce.median)} in the middle and ${size(reduce.largest)} at most` : `of ${size(reduce.largest)}`}.`),
   ];
 }
@@ -218,11 +274,10 @@ function drawSlow(about) {
   if (!about) return [];
   return [
     h("h2", {}, "Slowest tasks"),
-    h("div", { class: "scroll" }, h("table", {},
-      h("thead", {}, h("tr", {}, h("th", {}, "task"), h("th", { class: "n" }, "for"), h("th", { class: "n" }, "usual"), h("th", { class: "n" }, "read"), h("th", {}, "why it is not done"), h("th", {}, "node"))),
-      h("tbody", {}, about.slow.slice(0, 6).map((task) => h("tr", {},
-        h("td", { class: "one" }, task.name), h("td", { class: "n" }, time(task.for_s)), h("td", { class: "n" }, task.expected_s === null ? "" : time(task.expected_s)),
-        h("td", { class: "n" }, task.done === null ? "" : `${Math.round(task.done * 100)} %`), h("td", { class: "wide" }, user(task.why)), h("td", { class: "one" }, user(task.node))))))),
+    table([["task", "one"], ["running for", "n"], ["similar tasks took", "n"], ["input read", "n"], ["why it is not done", "text"], ["node", "address"]],
+      about.slow.slice(0, 6).map((task) => [
+        [task.name, task.first > 0 && h("small", {}, `its part from record ${count(task.first)} on`)], time(task.for_s), task.expected_s === null ? null : time(task.expected_s),
+        task.done === null ? null : percent(task.done), user(task.why), user(task.node)])),
   ];
 }
 
@@ -237,16 +292,16 @@ function drawCost({ report, explanation, progress, memory, over }) {
     h("h2", {}, "What it costs"),
     h("dl", { class: "figures" },
       figure("time", time(progress.elapsed_s), faster),
-      figure("records", short(progress.records)),
+      figure("records read", short(progress.records)),
       calls && figure("calls a second", calls.per_s < 100 ? calls.per_s.toFixed(1) : count(Math.round(calls.per_s)), `${count(calls.started)} so far, ${count(calls.retried)} retried`),
       calls && figure("calls in flight", count(calls.in_flight), `${count(calls.waiting)} waiting for the rate`),
       !calls && report.calls > 0 && figure("calls", count(report.calls), `${count(report.calls_retried)} retried`),
-      figure("read", size(report.read_bytes || progress.bytes_done)),
-      told && figure("shuffled", size(report.shuffled_bytes)),
+      figure("input read", size(report.read_bytes || progress.bytes_done)),
+      told && figure("shuffled", size(report.shuffled_bytes), "from map to reduce"),
       memory > 0 && figure("memory", size(memory), "of all workers, at most"),
       told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "all fitted in memory"),
       told && figure("processor time", time(report.cpu_s), shares !== "" && shares),
-      told && figure("attempts repeated", count(report.repeated), `of ${count(report.attempts)}`)),
+      told && figure("tasks restarted", count(report.repeated), `of ${many(report.attempts, "start")}`)),
     report.cache && h("p", {}, "Cache: ", user(report.cache)),
     explanation.advice.length > 0 && h("ul", { class: "advice" }, explanation.advice.map((line) => h("li", {}, line))),
   ];
@@ -254,23 +309,25 @@ function drawCost({ report, explanation, progress, memory, over }) {
 
 function drawProfile(about) {
   if (!about) return [];
+  const stacks = about.stacks.map(([stack, seconds]) => [stack.replace(/[^;]*\(<frozen importlib.*/, "importing modules"), seconds]);
   const own = new Map();
   let all = 0;
-  for (const [stack, seconds] of about.stacks) {
+  for (const [stack, seconds] of stacks) {
     const last = stack.split(";").at(-1);
     own.set(last, (own.get(last) ?? 0) + seconds);
     all += seconds;
   }
+  if (all < PROFILE_S_MIN) return [h("h2", {}, "Where the time goes"), h("p", { class: "note" }, `Your functions have run for less than ${time(PROFILE_S_MIN)}, which is too short for a profile.`)];
   const most = [...own].filter(([, seconds]) => seconds > all / 200).sort((a, b) => b[1] - a[1]).slice(0, 5);
   return [
-    h("h2", {}, "Where the time goes", h("small", {}, "in your functions; below each what it calls")), flame(about.stacks, about.wide),
+    h("h2", {}, "Where the time goes", h("small", {}, "each box is a function, as wide as its time; below it are those that it calls")), flame(stacks, about.wide),
     h("table", { class: "next" }, most.map(([name, seconds]) => h("tr", {}, h("td", { class: "n" }, `${Math.round((100 * seconds) / all)} %`), h("td", { class: "wide" }, user(name))))),
   ];
 }
 
 function drawCounters(about) {
   return about && [
-    h("h2", {}, "Counters"),
+    h("h2", {}, "Counters", !about.over && h("small", {}, "of finished tasks only")),
     h("table", {}, about.counters.map(([name, value]) => h("tr", {}, h("td", { class: "wide" }, user(name)), h("td", { class: "n" }, count(value))))),
   ];
 }
@@ -319,9 +376,11 @@ export function compareView(main, one, other, told) {
 }
 
 function drawSkipped(about) {
-  return about && [
-    h("h2", {}, "Left out", h("small", {}, many(about.total, "record or key").replace("record or keys", "records and keys"))),
-    h("div", { class: "scroll" }, h("table", {}, about.first.slice(0, 20).map(([where, record, error]) => h("tr", {},
-      h("td", {}, user(where), record && h("div", {}, h("code", {}, user(record)))), h("td", { class: "wide" }, user(error)))))),
+  if (!about) return [];
+  const shown = about.first.slice(0, SKIPPED_SHOWN_MAX);
+  return [
+    h("h2", {}, "Left out", h("small", {}, about.total === 1 ? "1 bad record or key" : `${count(about.total)} bad records or keys`)),
+    shown.length > 0 && table([["record", "text half"], ["error", "text half"]], shown.map(([where, record, error]) => [[user(where), record && h("small", {}, h("code", {}, user(record)))], user(error)])),
+    about.total > shown.length && h("p", { class: "note next" }, `${count(about.total - shown.length)} more are not shown. `, h("code", {}, "job.bad_records()"), " returns all of them."),
   ];
 }

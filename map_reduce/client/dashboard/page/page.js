@@ -1,6 +1,6 @@
 // Starts the session, and chooses the view.
 
-import { enter, h, newKey } from "./base.js";
+import { enter, h, moment, newKey, part, sentence, user } from "./base.js";
 import { compareView, jobView } from "./job.js";
 import { jobsView } from "./jobs.js";
 import { ringView } from "./ring.js";
@@ -9,16 +9,25 @@ const main = document.getElementById("main");
 const problem = document.getElementById("problem");
 let close = () => {};
 
-function told({ values, problem: text, closed }) {
-  if (values) document.getElementById("where").textContent = values.where;
-  problem.hidden = !text || closed;
-  problem.textContent = text ?? "";
+const showHealth = part(document.getElementById("health"), (problems) => problems.map(({ text }) => h("li", {}, user(sentence(text)))));
+
+/** Show what all views have in common: the cluster's name, its problems, and whether the data is old. */
+function told({ values, problem: text, closed, asOf }) {
+  if (values) {
+    document.getElementById("where").textContent = values.where;
+    showHealth(values.health?.problems ?? []);
+  }
+  const isStale = Boolean(text && asOf && !closed);
+  document.body.classList.toggle("stale", isStale);
+  problem.hidden = !text || Boolean(closed);
+  problem.replaceChildren(isStale ? h("strong", {}, `Not up to date: shown as of ${moment(asOf)}. `) : "", user(text ? sentence(text) : ""));
   if (closed) showDoor();
 }
 
 function showDoor() {
   close();
   close = () => {};
+  showHealth([]);
   main.replaceChildren(h("section", { class: "card" },
     h("h1", {}, "This page opens by its link"),
     h("p", {}, "A link works once, in one browser. To get another one:"),
