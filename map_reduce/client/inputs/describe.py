@@ -7,6 +7,7 @@ a list or tuple of Paths               these files
 :class:`map_reduce.Csv`                tables: ``map(line_number, row)``
 :class:`map_reduce.JsonLines`          JSON: ``map(line_number, value)``
 :class:`map_reduce.JsonArray`          JSON: ``map(index, item)``
+:class:`map_reduce.Excel`              a sheet of a workbook: ``map(row_number, row)``
 :class:`map_reduce.Parquet`            Parquet and Arrow files: ``map(row_number, row)``
 :class:`map_reduce.TextRecords`        longer records: ``map(line_number, record)``
 :class:`map_reduce.WholeFiles`         files as records: ``map(path, text)``
@@ -39,8 +40,10 @@ from map_reduce.errors import (
     InputTypeError,
 )
 from map_reduce.files import Files
+from map_reduce.maps import Fields
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
+from map_reduce.session.cluster import Session
 
 
 def list_inputs(data: Any) -> Sequence[Any]:
@@ -74,6 +77,19 @@ def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInpu
     ]
 
 
+def recognise_inputs(
+    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+) -> tuple[list[AnyInput], Any]:
+    """Return described inputs and their map function, with what samples of the files show
+    (``recognition.py``). The user is told of it through ``access``."""
+    has_csv = any(isinstance(one, FileInput) and one.format.rows.kind == "csv" for one in sources)
+    if not (has_csv or (type(function) is Fields and function.is_number)):
+        return [*sources], function
+    from map_reduce.client.inputs.recognition import recognise  # late: few jobs need it
+
+    return recognise(access, sources, function)
+
+
 def describe_input(
     data: Any, skip_unreadable: bool = False, names: dict[str, str] | None = None
 ) -> ItemInput | FileInput:
@@ -94,7 +110,8 @@ def describe_input(
         if not data.paths:
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
         _check_encoding(data.encoding, data.errors)
-        text_format = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
+        rows = Rows(**data._rows(), members=data.members or "")
+        text_format = TextFormat(data.encoding, data.errors, rows=rows)
         return list_files(
             data.paths,
             text_format,
@@ -120,8 +137,8 @@ def describe_input(
             "as a str"
         )
     if is_frame(data):
-        rows = DataFrameRows.of(data)
-        return ItemInput(rows, keyed=False, length=len(rows))
+        frame = DataFrameRows.of(data)
+        return ItemInput(frame, keyed=False, length=len(frame))
     if method := lazy_frame_method(data):
         raise InputTypeError(
             f"the input is a {type(data).__name__}, whose rows are not calculated yet; pass the "
