@@ -114,6 +114,13 @@ export function follow(question, seconds, tell) {
   return () => { ended = true; clearTimeout(timer); document.removeEventListener("visibilitychange", next); };
 }
 
+/** The addresses of the nodes that a cluster's problems are about. Missing nodes are named only in the text. */
+export function illNodes(health, word = null) {
+  const named = (problem) => problem.text.match(problem.word === "nodes" ? /[^\s,(]+:\d+/g : /^\S+:\d+/) ?? [];
+  const problems = (health?.problems ?? []).filter((problem) => !word || problem.word === word);
+  return [...new Set(problems.flatMap((problem) => problem.node || named(problem)))];
+}
+
 // ---------------------------------------------------------------- formatting numbers
 
 export const count = (number) => Math.round(number).toLocaleString("en-US");
@@ -127,7 +134,7 @@ export function size(bytes) {
   const units = ["B", "kB", "MB", "GB", "TB"];
   let at = 0;
   for (; bytes >= 999.5 && at < units.length - 1; at++) bytes /= 1000;
-  return `${digits(bytes)} ${units[at]}`;
+  return `${digits(bytes)}\u00a0${units[at]}`;
 }
 
 export function short(number) {

@@ -1,6 +1,6 @@
 // Shows one job: its progress, its errors and its cost.
 
-import { cancelJob, clock, count, follow, h, left, legend, many, part, percent, sentence, short, size, table, time, user } from "./base.js";
+import { cancelJob, clock, count, follow, h, illNodes, left, legend, many, part, percent, sentence, short, size, table, time, user } from "./base.js";
 import { bars, curve, flame, timeline } from "./charts.js";
 
 export const ENDED = ["done", "failed", "cancelled"];
@@ -60,7 +60,7 @@ export function jobView(main, id, told, scale = null) {
     const uneven = tasks?.partitions.length > 1 && tasks.partitions.some(Boolean);
     const half = whole >= 818 && points.length && uneven ? Math.floor((whole - 18) / 2 - frame) : wide;
     const values = {
-      title: { id: job.id, name: job.name, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, owner: job.owner, cancels: job.can_cancel && !over },
+      title: { id: job.id, name: job.title, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, owner: job.owner, cancels: job.can_cancel && !over },
       trouble: !over && trouble(job),
       failure: job.failure && { failure: job.failure, command: job.command, id: job.id },
       far: { state: job.state, progress, pipeline, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
@@ -76,7 +76,7 @@ export function jobView(main, id, told, scale = null) {
       runs: main.id === "main" && job.runs?.length > 0 && { id: job.id, runs: job.runs, time_s: progress.elapsed_s },
     };
     for (const [name, update] of Object.entries(sections)) update(values[name] || null);
-    if (main.id === "main") document.title = `${over ? job.state : `${Math.floor(progress.fraction * 100)} %`} · ${job.name} · map-reduce`;
+    if (main.id === "main") document.title = `${over ? job.state : `${Math.floor(progress.fraction * 100)} %`} · ${job.title} · map-reduce`;
   };
   scale?.views.push(show);
   const resize = new ResizeObserver(show);
@@ -134,7 +134,7 @@ function confirmCancel(job) {
 /** The job's nodes that have a problem, and those that it waits for; null if there are none. */
 function trouble(job) {
   const used = new Set([job.master, ...(job.timeline?.lanes ?? []).map(([node]) => node)]);
-  const nodes = [...new Set((job.health?.problems ?? []).flatMap((problem) => problem.nodes))].filter((node) => used.has(node));
+  const nodes = illNodes(job.health).filter((node) => used.has(node));
   return nodes.length || job.waiting_for.length ? { nodes, waits: job.waiting_for } : null;
 }
 

@@ -30,7 +30,7 @@ export function jobsView(main, told) {
   });
 }
 
-const matches = (job, word) => job.id.startsWith(word) || [job.name, job.owner, stateName(job.state), job.program].some((text) => text?.toLowerCase().includes(word));
+const matches = (job, word) => job.id.startsWith(word) || [job.title, job.name, job.owner, stateName(job.state), job.program].some((text) => text?.toLowerCase().includes(word));
 
 const list = (title, when) => ({ jobs, more }) => jobs.length > 0 && [
   h("h2", {}, title),
@@ -42,7 +42,7 @@ const list = (title, when) => ({ jobs, more }) => jobs.length > 0 && [
 function drawJob(job) {
   const place = job.program ? `in the script ${job.program}` : job.is_local && "in a script on this machine";
   return h("li", {}, h("a", { href: `#/job/${job.id}`, "data-key": job.id },
-    h("b", { title: job.name }, user(job.name), h("small", {}, h("code", {}, job.id.slice(0, 8)), [job.position, place].filter(Boolean).map((text) => [" · ", user(text)]))),
+    h("b", { title: job.title }, user(job.title), h("small", {}, h("code", {}, job.id.slice(0, 8)), [job.position, place].filter(Boolean).map((text) => [" · ", user(text)]))),
     h("span", { class: "owner", title: job.owner }, user(job.owner ?? "")),
     state(job.state),
     ENDED.includes(job.state)

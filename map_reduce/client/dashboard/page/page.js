@@ -9,7 +9,8 @@ const main = document.getElementById("main");
 const problem = document.getElementById("problem");
 let close = () => {};
 
-const showHealth = part(document.getElementById("health"), (problems) => problems.map(({ text }) => h("li", {}, user(sentence(text)))));
+const showHealth = part(document.getElementById("health"), (problems) => problems.map(({ word, description, advice }, at) => h("li", {},
+  h("strong", {}, user(sentence(description))), advice && problems[at + 1]?.word !== word && [" ", sentence(advice)])));
 
 /** Show what all views have in common: the cluster's name, its problems, and whether the data is old. */
 function told({ values, problem: text, closed, asOf }) {

@@ -1,15 +1,19 @@
-// Draws the ring: the nodes at their places, the arcs that they own, and their copies.
+// Shows the nodes: a table of their load, and the ring with the arcs that they own and their copies.
 //
 // The outer ring has the arc that each node owns, in the colour of its place. Further inside, in the
 // same sector, are the arcs that it keeps copies of: those of the nodes before it, one ring each.
 
-import { count, follow, h, many, part, s, say, size, user } from "./base.js";
+import { count, follow, h, illNodes, legend, many, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
+import { ENDED, state } from "./job.js";
 
 const R = 190;
-const ENDED = ["done", "failed", "cancelled"];
 const COPIES_DRAWN_MAX = 64;
 const HUES = 72;
 const ROWS_MAX = 100;
+const NUMBERED_MAX = 24;
+const SEARCH_MIN = 12;
+const FULL = 0.9;
+const STATES = { member: "up", silent: "no answer", suspected: "slow to answer", outside: "joining", left: "leaving" };
 
 const point = (at, radius) => [Math.sin(at * 2 * Math.PI) * radius, -Math.cos(at * 2 * Math.PI) * radius].map((one) => one.toFixed(2)).join(" ");
 
@@ -24,27 +28,27 @@ function sector(from, upto, inner, outer) {
 export function ringView(main, told) {
   const picture = h("section", { class: "card", hidden: true });
   const about = h("section", { class: "card", hidden: true });
-  const summary = h("summary");
-  const sought = h("input", { type: "search", placeholder: "Find a node", "aria-label": "Find a node by its address", oninput: () => show() });
-  const rows = h("div");
-  const details = h("details", { ontoggle: () => show() }, summary, sought, rows);
-  const table = h("section", { class: "card", hidden: true }, details);
-  main.replaceChildren(h("h1", {}, "Ring"), h("div", { class: "ring" }, picture, about), table);
-  document.title = "Ring · map-reduce";
+  const now = h("span", { class: "note" });
+  const sought = h("input", { type: "search", hidden: true, placeholder: "Find a node", "aria-label": "Find a node by its address", oninput: () => show() });
+  const rows = h("section", { class: "card", hidden: true });
+  main.replaceChildren(h("div", { class: "title" }, h("h1", {}, "Nodes"), sought, now), rows, h("div", { class: "ring" }, picture, about));
+  document.title = "Nodes · map-reduce";
   let ring = null;
   let chosen = null;
-  const choose = (address) => { chosen = chosen === address ? null : address; show(); };
-  const parts = [part(picture, (values) => drawRing(values, choose)), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
+  const choose = (address) => {
+    chosen = chosen === address ? null : address;
+    show();
+    if (chosen) about.scrollIntoView({ block: "nearest" });
+  };
+  const parts = [part(picture, (values) => [drawRing(values, choose), drawLegend(values.ring)]), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
   const show = () => {
     if (!ring) return;
-    const all = ring.nodes.length;
-    if (table.hidden) details.open = all <= 12;
-    table.hidden = false;
-    sought.hidden = all <= ROWS_MAX;
-    summary.textContent = `The ${many(all, "node")} as a table`;
+    const verdict = !ring.health ? "" : ring.health.healthy ? " All is well." : ` The cluster has ${many(ring.health.problems.length, "problem")}: see above.`;
+    now.textContent = `${many(members(ring).length, "node")} up.${verdict}`;
+    sought.hidden = ring.nodes.length < SEARCH_MIN;
     parts[0]({ ring, chosen });
     parts[1]({ ring, chosen });
-    parts[2]({ ring, chosen, open: details.open, sought: sought.value.trim() });
+    parts[2]({ ring, chosen, sought: sought.hidden ? "" : sought.value.trim() });
   };
   return follow("ring", 2, (reply) => {
     told(reply);
@@ -56,7 +60,7 @@ const members = (ring) => ring.nodes.filter((node) => node.state !== "silent" &&
 
 function drawRing({ ring, chosen }, choose) {
   const owners = members(ring);
-  const few = ring.nodes.length <= 24;
+  const few = ring.nodes.length <= NUMBERED_MAX;
   const drawsAll = ring.nodes.length <= COPIES_DRAWN_MAX;
   const thick = 15;
   const copies = drawsAll ? Math.min(ring.replicas, owners.length) : 1;
@@ -67,21 +71,22 @@ function drawRing({ ring, chosen }, choose) {
     return s("path", {
       class: `arc${copy ? " copy" : ""}${chosen === owner.address ? " own" : ""}`, "--at": owner.at, "--fade": 0.75 - 0.13 * copy,
       d: sector(node.at - node.share + gapOf(node), node.at - gapOf(node), outer - thick, outer),
-    }, s("title", {}, copy ? `${node.address} keeps copies of what ${owner.address} owns` : `${node.address} owns ${(100 * node.share).toFixed(1)} % of the circle`));
+    }, s("title", {}, copy ? `${node.address} keeps copies of the data of ${owner.address}` : `${node.address} is responsible for ${(100 * node.share).toFixed(1)} % of the data`));
   }));
-  const from = ring.nodes.find((node) => node.address === chosen);
-  const fingers = from ? [...new Set(Array.from({ length: 20 }, (_, n) => {
-    const target = (from.at + 2 ** -(n + 1)) % 1;
-    return owners.find((node) => node.at >= target) ?? owners[0];
-  }))].filter((node) => node && node !== from) : [];
-  const inner = R - 16 - copies * (thick + 2);
-  return s("svg", { viewBox: "-285 -236 570 472", width: 680, role: "group", "aria-label": `A ring of ${many(owners.length, "node")}`, class: chosen ? "chosen" : "" },
+  return s("svg", { viewBox: "-232 -232 464 464", width: 380, role: "group", "aria-label": `A ring of ${many(owners.length, "node")}`, class: chosen ? "chosen" : "" },
     arcs,
-    fingers.map((node) => s("path", { class: "finger", d: `M${point(from.at, inner - 2)}Q0 0 ${point(node.at, inner - 2)}` })),
     s("text", { class: "middle large", y: 2 }, count(owners.length)),
-    s("text", { class: "middle", y: 22 }, owners.length === 1 ? "node" : "nodes"),
-    s("text", { class: `middle ${ring.whole ? "fine" : "ill"}`, y: 40 }, ring.whole ? "whole" : "not whole"),
-    drawsAll ? ring.nodes.map((node) => drawNode(node, few, chosen, choose)) : drawMany(ring, owners, chosen, choose));
+    s("text", { class: "middle", y: 26 }, owners.length === 1 ? "node up" : "nodes up"),
+    drawsAll ? ring.nodes.map((node, at) => drawNode(node, few && at + 1, chosen, choose)) : drawMany(ring, owners, chosen, choose));
+}
+
+function drawLegend(ring) {
+  const isLarge = ring.nodes.length > COPIES_DRAWN_MAX;
+  return legend(
+    ["spectrum", "a node's share of the data"],
+    !isLarge && ring.replicas > 1 && ["spectrum pale", "copies, further inside"],
+    isLarge ? ["", "longer rays are busier nodes"] : ["hoop", "busy slots"],
+    ["map dot", "a running job, at the node that manages it"], ["stopped dot", "an ended job"]);
 }
 
 /**
@@ -127,81 +132,85 @@ function drawMany(ring, owners, chosen, choose) {
   ];
 }
 
-function drawNode(node, few, chosen, choose) {
-  const radius = few ? 9 : 5;
+/** ``number``: that of its row in the table, or false if there are too many nodes for numbers. */
+function drawNode(node, number, chosen, choose) {
+  const radius = number ? 13 : 5;
   const [x, y] = point(node.at, R).split(" ").map(Number);
   const jobs = node.jobs.slice(-6);
   const work = node.slots ? node.busy / node.slots : 0;
   const round = 2 * Math.PI * (radius + 5);
-  const [host, port] = [node.address.slice(0, node.address.lastIndexOf(":")), node.address.slice(node.address.lastIndexOf(":"))];
-  const name = host === "127.0.0.1" || host.length > 15 ? port : node.address;
-  const beside = Math.abs(x) > 60;
-  const [lx, ly] = point(node.at, R + (jobs.length ? 38 : 20)).split(" ").map(Number);
   return s("g", {
     class: `node ${node.state.replace(" ", "-")}${chosen === node.address ? " on" : ""}`, "--at": node.at, tabindex: 0, role: "button", "data-key": node.address,
-    "aria-label": `${node.address}, ${node.state}`, "aria-pressed": chosen === node.address ? "true" : "false",
+    "aria-label": `${node.address}, ${stateName(node)}`, "aria-pressed": chosen === node.address ? "true" : "false",
     onclick: () => choose(node.address), onkeydown: (event) => { if (event.key === "Enter" || event.key === " ") { event.preventDefault(); choose(node.address); } },
   },
-  s("title", {}, `${node.address}: ${node.state}${node.why ? `, ${node.why}` : ""}`),
+  s("title", {}, `${node.address}: ${stateName(node)}${node.why ? `, ${node.why}` : ""}`),
   jobs.map(([, , phase], n) => {
     const at = node.at + (n - (jobs.length - 1) / 2) * 0.014;
-    const [jx, jy] = point(at, R + 24).split(" ");
+    const [jx, jy] = point(at, R + 30).split(" ");
     const over = ENDED.includes(phase);
     return [s("line", { class: "tie", x1: x, y1: y, x2: jx, y2: jy }), s("circle", { class: `job ${over ? "over" : "runs"}`, cx: jx, cy: jy, r: 4.5 })];
   }),
   s("circle", { class: "place", cx: x, cy: y, r: radius }),
   work > 0 && s("path", { class: "work", d: `M${x} ${y - radius - 5}a${radius + 5} ${radius + 5} 0 1 1 -.01 0`, "stroke-dasharray": `${(round * work).toFixed(1)} ${round.toFixed(1)}` }),
-  few && s("text", { x: lx, y: ly + 4 + (beside ? 0 : 5 * Math.sign(ly)), "text-anchor": beside ? (x > 0 ? "start" : "end") : "middle" }, name));
+  number && s("text", { class: "middle", x, y: y + 5 }, number));
 }
 
-/** List the flaws. A silent node causes flaws at its neighbours, so it stands alone. */
-function drawFlaws(ring) {
-  const silent = ring.nodes.filter((node) => node.state === "silent");
-  const causes = ring.flaws.filter((flaw) => silent.some((node) => flaw.startsWith(`${node.address} `)));
-  const flaws = causes.length ? causes : ring.flaws;
-  return [
-    flaws.map((flaw) => h("p", {}, user(flaw))),
-    flaws.length < ring.flaws.length && h("p", {}, "The other nodes close the gap by themselves. ", h("code", {}, "map-reduce ring"), " tells how far they are."),
-  ];
-}
+const stateName = (node) => STATES[node.state] ?? node.state;
 
 function drawAbout({ ring, chosen }) {
   const node = ring.nodes.find((one) => one.address === chosen);
   if (!node) {
+    const copies = ring.replicas === 1 ? "on one node only" : `on ${ring.replicas} nodes`;
     return [
-      h("h2", {}, ring.whole ? "All is well" : "Not whole"),
-      drawFlaws(ring),
-      h("p", {}, "Each node owns the arc that ends at it.", ring.nodes.length <= COPIES_DRAWN_MAX && ring.replicas > 1 && " The rings inside are copies: a node keeps those of the nodes before it."),
-      ring.copies_known
-        ? h("p", {}, ring.short ? `${count(ring.short)} of ${many(ring.blocks, "block")} have fewer than ${ring.replicas} copies; the nodes are making them.` : `${ring.blocks === 1 ? "The one block has" : `All ${count(ring.blocks)} blocks have`} ${ring.replicas === 1 ? "one copy" : `${ring.replicas} copies`}.`)
-        : h("p", {}, "In a ring of this size copies are not counted here: map-reduce ring does."),
-      h("p", { class: "note" }, ring.nodes.length > COPIES_DRAWN_MAX && "The longer a ray, the more of the node's slots are busy. ", "Dots outside are jobs, at the node that is their master. Choose a node to see more."),
+      h("h2", {}, "Where the data is"),
+      h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 1 ? ", so they survive if one fails." : "."),
+      ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "piece")} of data have too few copies. The nodes are making them.`),
+      !ring.copies_known && h("p", {}, "To count the copies in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
+      h("p", { class: "note" }, "Choose a node to see its jobs, and who has copies of its data."),
     ];
   }
   const row = (name, ...value) => h("tr", {}, h("th", {}, name), h("td", {}, value));
   return [
     h("h2", {}, user(node.address)),
-    node.why && h("p", {}, user(node.why)),
+    node.why && h("p", {}, user(sentence(node.why))),
     h("table", {},
-      row("state", node.state), row("owns", `${(100 * node.share).toFixed(1)} % of the circle`, ring.copies_known && `, ${many(node.owned, "block")}`),
-      row("holds", node.known ? `${many(node.blocks, "block")}, ${size(node.bytes)}` : "not known yet"),
-      row("works", `${node.busy} of ${many(node.slots, "slot")}`), row("id", h("code", {}, node.id)), node.version && row("runs", node.version),
-      node.jobs.length > 0 && row("master of", node.jobs.map(([id, name, phase]) => h("div", {}, h("a", { href: `#/job/${id}` }, user(name)), ` ${phase}`)))),
-    h("p", { class: "note" }, "Its arc and the copies of it stand out. Dotted lines are its fingers: by these a lookup halves the way."),
+      row("state", stateName(node)), row("responsible for", `${(100 * node.share).toFixed(1)} % of the data`),
+      row("stores", node.known ? `${size(node.bytes)}, with copies and temporary data` : "not known"),
+      node.version && row("version", node.version),
+      node.jobs.length > 0 && row("manages", node.jobs.map(([id, name, phase]) => h("div", {}, h("a", { href: `#/job/${id}` }, user(name)), " ", state(phase))))),
   ];
 }
 
-function drawTable({ ring, chosen, open, sought }, choose) {
-  if (!open) return [];
-  const nodes = ring.nodes.filter((node) => node.address.includes(sought));
+/** How much of a resource is used, as text and as a bar. ``warns``: it is bad if all is used. */
+function meter(usage, text, warns = false) {
+  if (!usage?.total) return null;
+  const share = Math.min(1, usage.used / usage.total);
+  return [text(usage, share), h("span", { class: `bar${warns && share >= FULL ? " full" : ""}` }, h("i", { "--part": share }))];
+}
+
+const COLUMNS = [["node", "address"], ["state", "one"], ["task slots", "meter"], ["processors", "meter"], ["memory", "meter"], ["disk", "meter"], ["stored", "n"]];
+
+function drawTable({ ring, chosen, sought }, choose) {
+  const ill = illNodes(ring.health);
+  const missing = illNodes(ring.health, "nodes").filter((address) => address.includes(sought) && !ring.nodes.some((node) => node.address === address));
+  const isIll = (node) => node.state !== "member" || ill.includes(node.address);
+  const nodes = ring.nodes.filter((node) => node.address.includes(sought)).sort((a, b) => isIll(b) - isIll(a));
   const listed = nodes.slice(0, ROWS_MAX);
+  const cells = (node) => [
+    [ring.nodes.length <= NUMBERED_MAX && h("span", { class: "number" }, ring.nodes.indexOf(node) + 1),
+      h("a", { href: "#/ring", "data-key": `row ${node.address}`, "aria-current": node.address === chosen && "true", onclick: (event) => { event.preventDefault(); choose(node.address); } }, user(node.address))],
+    h("span", { class: `state ${isIll(node) ? "failed" : "done"}` }, isIll(node) && node.state === "member" ? "has a problem" : stateName(node)),
+    meter({ used: node.busy, total: node.slots }, ({ used, total }) => `${used} of ${total} busy`),
+    meter(node.cpu, ({ total }, share) => `${percent(share)} of ${short(total)}`),
+    meter(node.memory, ({ used, total }) => `${size(used)} of ${size(total)}`, true),
+    meter(node.disk, ({ used, total }) => `${size(total - used)} free`, true),
+    node.known && size(node.bytes),
+  ];
+  const missingCells = (address) => [[h("span", { class: "number" }), user(address)], h("span", { class: "state failed" }, "missing"), ...COLUMNS.slice(2).map(() => null)];
+  if (!nodes.length && !missing.length) return h("p", { class: "note" }, "No node has an address like that.");
   return [
-    h("div", { class: "scroll" }, h("table", {},
-      h("thead", {}, h("tr", {}, ["node", "state"].map((name) => h("th", {}, name)), ["arc", "busy", "blocks", "data"].map((name) => h("th", { class: "n" }, name)))),
-      h("tbody", {}, listed.map((node) => h("tr", {},
-        h("td", { class: "wide one" }, h("a", { href: "#/ring", "data-key": `row ${node.address}`, "aria-current": node.address === chosen && "true", onclick: (event) => { event.preventDefault(); choose(node.address); } }, user(node.address))), h("td", {}, node.state),
-        h("td", { class: "n" }, `${(100 * node.share).toFixed(1)} %`), h("td", { class: "n" }, `${node.busy}/${node.slots}`), h("td", { class: "n" }, count(node.blocks)), h("td", { class: "n" }, size(node.bytes))))))),
-    nodes.length > listed.length && h("p", { class: "note" }, `and ${count(nodes.length - listed.length)} more: type a part of an address to find one`),
-    !nodes.length && h("p", { class: "note" }, "No node has an address like that."),
+    table(COLUMNS, [...missing.map(missingCells), ...listed.map(cells)]),
+    nodes.length > listed.length && h("p", { class: "note next" }, `${count(nodes.length - listed.length)} more are not shown. Type a part of an address to find one.`),
   ];
 }
