@@ -43,6 +43,7 @@ from map_reduce.client.inputs.splitter import (
     SplitInput,
     has_many_splits,
 )
+from map_reduce.client.titles import make_title
 from map_reduce.counters import PerTask
 from map_reduce.errors import (
     ClusterError,
@@ -77,6 +78,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.user_name import user_name
 
 if TYPE_CHECKING:
     from map_reduce.client.caching import jobs as cached_jobs
@@ -309,6 +311,8 @@ class _Submission:
             bounds=bounds,
             plan=plan,
             cache=cache,
+            owner=self._access.certificate_name or user_name(),
+            title=make_title(self._job.name, splits),
         )
         for retry in range(SUBMISSIONS_MAX):
             if retry:

@@ -127,6 +127,8 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     bounds: bytes = b""  # pickled keys that cut the ranges of a job that sorts; for workers alone
     plan: StagePlan | None = None  # of a pipeline; ``splits`` are then those of all its sources
     cache: CachePlan | None = None
+    owner: str = ""  # the name in the client's certificate, or its user; for people, not for access
+    title: str = ""  # the name with the input and the script (``client/titles.py``)
 
 
 class SubmitJob(ClientRequest, frozen=True):
@@ -158,9 +160,13 @@ class GetJob(ClientRequest, frozen=True):
 
 
 class CancelJob(ClientRequest, frozen=True):
-    """End this job. Any node that knows the job accepts this, and forwards it. -> Done, NoJob"""
+    """End this job. Any node that knows the job accepts this, and forwards it. -> Done, NoJob
+
+    The receiving node sets ``by`` to the name in the caller's certificate, if there is one.
+    """
 
     job_id: str
+    by: str = ""
 
 
 class ReleaseJob(ClientRequest, frozen=True):
@@ -265,6 +271,8 @@ class JobStatus(Response, frozen=True):
     """Silent members of the job's record, if too few others are left for the job to continue."""
     figures: Figures = Figures()
     """Sent with the tally, by the job's master and once the job has ended."""
+    owner: str = ""
+    title: str = ""
 
 
 class GetOutput(ClientRequest, frozen=True):

@@ -74,6 +74,8 @@ class JobLine(msgspec.Struct, frozen=True, array_like=True):
     waiting_for: tuple[Address, ...] = ()  # members of its record without which it cannot continue
     note: str = ""  # for people
     figures: Figures = Figures()  # once it has ended
+    owner: str = ""
+    title: str = ""
 
 
 class HealthProblem(msgspec.Struct, frozen=True, array_like=True):

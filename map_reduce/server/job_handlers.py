@@ -34,6 +34,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.timeouts import INQUIRE_S
 from map_reduce.transport.batching import answer_each
+from map_reduce.util.user_name import user_name
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
 """The handler for each kind of request. It returns the answer; in the simulators, a handler that
@@ -71,7 +72,8 @@ class JobHandlers(NamedTuple):
             SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
             GetJob: lambda m: masters.of(m.job_id).status(m),
             GetTasks: lambda m: masters.of(m.job_id).tasks(m),
-            CancelJob: lambda m: masters.cancel(m.job_id),
+            # Without a certificate, only this node's user can connect.
+            CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,
             ReportAttempts: lambda m: answer_each(m.reports, receive),
             AttemptsRunning: receive,

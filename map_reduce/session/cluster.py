@@ -94,6 +94,8 @@ class Session:
         self.python = python
         self.flags = ""
         """The flags from :func:`flags_for` for this cluster."""
+        self.certificate_name = ""
+        """The name in this client's certificate, if it has one."""
         self.cluster_id = cluster_id
         self.cluster = cluster
         self._entries = tuple(entries)
@@ -402,6 +404,7 @@ def connect_to_location(
     """
     from map_reduce.server.discovery import certs_in_use
     from map_reduce.server.tokens import CERTS_VARIABLE, credentials
+    from map_reduce.transport.credentials import Certificates
     from map_reduce.transport.pyro import PyroTransport
 
     own_credentials = credentials(certs or location.certs_folder, location.token_file)
@@ -418,6 +421,8 @@ def connect_to_location(
             location, address, folder, packing=packing, silent_s_max=silent_s_max
         )
     session.flags = flags_for(address, certs)
+    if isinstance(own_credentials, Certificates):
+        session.certificate_name = own_credentials.loaded.own.name
     return session
 
 

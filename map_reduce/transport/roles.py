@@ -14,6 +14,8 @@ import enum
 import ipaddress
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce.messages import (
     BlockRef,
     CancelJob,
@@ -91,6 +93,14 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
     if isinstance(body, CheckFunctions) and not names.is_check_id(body.check_id):
         return f"{body.check_id[:80]!r} is not the id of a check"
     return None
+
+
+def with_caller_name(request: Request, caller: Caller) -> Request:
+    """The request, with the name in the caller's certificate if it says who sends it."""
+    if not isinstance(request.body, CancelJob):
+        return request
+    has_certificate = caller.hosts is not None
+    return replace(request, body=replace(request.body, by=caller.name if has_certificate else ""))
 
 
 def _block_refusal(ref: BlockRef) -> str | None:

@@ -26,7 +26,7 @@ from map_reduce.messages import MESSAGES, Message, No, Request
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Handler, Hold, ToHold
-from map_reduce.transport.roles import Caller, explain_denial
+from map_reduce.transport.roles import Caller, explain_denial, with_caller_name
 
 log = logging.getLogger("map_reduce.transport")
 
@@ -139,7 +139,7 @@ def answer(
         return encode_reply(No(reason))
     wait(request)
     try:
-        return encode_reply(handler(request))
+        return encode_reply(handler(with_caller_name(request, caller)))
     except ProtocolError as error:
         log.error("no reply to a %s from %s: %s", name, request.sender or "a client", error)
     except Exception:  # any fault of a handler must reach the log and the peer

@@ -41,6 +41,8 @@ class JobInfo:
         waits_for: ``waiting_for`` as text, which tells if other nodes have these addresses now.
         stages: the stages of a pipeline; other jobs have none.
         calls: see :attr:`JobProgress.calls`.
+        owner: the name in the certificate of the client that submitted it, or else its user.
+        title: its name with its input and its script, for people.
     """
 
     id: str
@@ -56,6 +58,8 @@ class JobInfo:
     waits_for: str = ""
     stages: tuple[StageInfo, ...] = ()
     calls: CallProgress | None = None
+    owner: str = ""
+    title: str = ""
 
 
 def list_cluster_jobs(access: Session) -> list[JobInfo]:
@@ -103,6 +107,8 @@ def merge_job_lines(
             waits_for=format_missing_nodes(line.waiting_for, answering),
             stages=list_stages(line.progress),
             calls=line.progress.calls,
+            owner=line.owner,
+            title=line.title,
         )
         for line, master in latest_job_lines(lines)
     ]

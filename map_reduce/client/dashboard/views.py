@@ -122,6 +122,8 @@ def job_page_view(
     return {
         "id": job.job_id,
         "name": job.name,
+        "title": job.title or job.name,
+        "owner": job.owner,
         "state": progress.phase,
         "progress": _progress_view(progress),
         "pipeline": _pipeline_view(JobProgress.of(progress)),
@@ -224,6 +226,8 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
     return {
         "id": line.job_id,
         "name": line.name,
+        "title": line.title or line.name,
+        "owner": line.owner,
         "state": progress.phase,
         "fraction": progress.fraction,
         "records": progress.records,

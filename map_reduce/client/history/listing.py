@@ -32,6 +32,8 @@ from map_reduce.errors import (
 from map_reduce.messages import PastJobLine
 from map_reduce.session.cluster import Session
 
+LISTED_TITLE_LENGTH = 40
+
 LISTED_MAX = 50
 """Ended jobs in lists for people, unless they ask for all."""
 
@@ -52,6 +54,8 @@ def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
             job = replace(
                 job,
                 name=ended.name,
+                owner=ended.owner,
+                title=ended.title,
                 phase=ended.phase,
                 time_s=ended.time_s,
                 ended_at_s=ended.ended_at_s,
@@ -73,6 +77,8 @@ def _to_job_info(line: PastJobLine) -> JobInfo:
         ended_at_s=line.ended_at_s,
         kept=False,
         stages=list_stages(line.progress),
+        owner=line.owner,
+        title=line.title,
     )
 
 
@@ -121,17 +127,23 @@ def _format_table(jobs: Sequence[JobInfo]) -> str:
     positions = [format_position(job.stages) for job in jobs]
     heading = "pipeline" if any(positions) else ""
     width = max(map(len, [heading, *positions])) + 2 if heading else 0
+    titles = [printable(job.title or job.name)[:LISTED_TITLE_LENGTH] for job in jobs]
+    owners = [printable(job.owner) for job in jobs]
+    title_width = max(map(len, ["name", *titles])) + 2
+    owner_width = max(map(len, ["owner", *owners])) + 2
     lines = [
-        f"{'job':<{LISTED_ID_LENGTH + 2}}{'name':<20}{'state':<11}{heading.ljust(width)}"
+        f"{'job':<{LISTED_ID_LENGTH + 2}}{'name':<{title_width}}{'owner':<{owner_width}}"
+        f"{'state':<11}{heading.ljust(width)}"
         f"{'ended':<18}{'took':>8}  {'results':<9}master"
     ]
-    for job, position in zip(jobs, positions, strict=True):
+    for job, title, owner, position in zip(jobs, titles, owners, positions, strict=True):
         ended = "" if job.ended_at_s is None else format_timestamp(job.ended_at_s)
         waits = f"  waits for {job.waits_for}" if job.waits_for else ""
         took = format_duration(job.time_s) if job.time_s else ""
         results = ("kept" if job.kept else "gone") if job.phase == "done" else ""
         lines.append(
-            f"{job.id[:LISTED_ID_LENGTH]:<{LISTED_ID_LENGTH + 2}}{printable(job.name[:19]):<20}"
+            f"{job.id[:LISTED_ID_LENGTH]:<{LISTED_ID_LENGTH + 2}}"
+            f"{title:<{title_width}}{owner:<{owner_width}}"
             f"{format_phase(job.phase):<11}{position.ljust(width)}"
             f"{ended:<18}{took:>8}  {results:<9}{job.master or '-'}{waits}"
         )

@@ -62,6 +62,8 @@ def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
         tally=tally,
         figures=status.figures,
         command=command,
+        owner=status.owner,
+        title=status.title,
     )
 
 
@@ -80,6 +82,8 @@ class JobRecord:
         output: the last lines that the failed task had written.
         report: the cost of the job.
         stages: the stages of a pipeline; other jobs have none.
+        owner: the name in the certificate of the client that submitted it, or else its user.
+        title: its name with its input and its script, for people.
     """
 
     id: str
@@ -96,6 +100,8 @@ class JobRecord:
     output: str
     report: JobReport
     stages: tuple[StageInfo, ...] = ()
+    owner: str = ""
+    title: str = ""
     _progress: Progress = field(default=Progress(), repr=False)
     _failure: Failure | None = field(default=None, repr=False)
     _figures: Figures = field(default=Figures(), repr=False)
@@ -131,7 +137,9 @@ class JobRecord:
     def __str__(self) -> str:
         """Return all of it for a terminal. Names from other users cannot move the cursor."""
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
-        rows = [("job", self.id), ("name", self.name), ("state", self.state)]
+        rows = [("job", self.id), ("name", self.name)]
+        rows += [row for row in (("title", self.title), ("owner", self.owner)) if row[1]]
+        rows += [("state", self.state)]
         rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
         rows += [("took", format_duration(self.time_s))] if self.time_s else []
         progress = self.progress
@@ -258,6 +266,8 @@ def _to_record(job: PastJob, replicas: int) -> JobRecord:
         output="" if failure is None else failure.output,
         report=build_job_report(job, replicas),
         stages=progress.stages,
+        owner=job.owner,
+        title=job.title,
         _progress=job.progress,
         _failure=failure,
         _figures=job.figures,

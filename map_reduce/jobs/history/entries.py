@@ -38,6 +38,7 @@ def redact_entry(job: PastJob) -> PastJob:
     return replace(
         _with_stages(job, stages),
         name=redact_links(job.name),
+        title=redact_links(job.title),
         command=redact_links(job.command),
         failure=failure,
         tally=replace(job.tally, skipped=skipped),
@@ -75,6 +76,8 @@ def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
         tally=msgspec.structs.replace(tally, bad_blocks=(), bad_list=None),
         figures=ending.figures,
         timeline=ending.timeline,
+        owner=ending.owner,
+        title=ending.title,
     )
 
 

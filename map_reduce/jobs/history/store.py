@@ -49,6 +49,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.messages.history import SkimmedPastJob
 from map_reduce.transport.threads import try_start_thread
 from map_reduce.util.lazy import LazyLogger
 
@@ -250,8 +251,8 @@ class History:
                 if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
                     return PastJobLines(tuple(entries), True, len(self._order))
                 line = self._line(job_id, files)
-                if line is not None and (entry := _decode(line, PastJobLine)) is not None:
-                    entries.append(entry)
+                if line is not None and (entry := _decode(line, SkimmedPastJob)) is not None:
+                    entries.append(entry.line())
                     stages += len(entry.progress.stages)
             return PastJobLines(tuple(entries), False, len(self._order))
 

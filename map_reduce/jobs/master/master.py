@@ -172,7 +172,7 @@ class JobMaster:
         self._cleanup = ExitStack()
         self._closing = threading.Event()
         self._lock = threading.Lock()
-        self._name = ""
+        self._name = self._owner = self._title = ""
         self._submitted_at_s = 0.0  # 0.0: unknown
         self._journal: Journal | None = None
         self._scheduler: JobScheduler | None = None
@@ -264,6 +264,8 @@ class JobMaster:
                 waiting_for=self._waiting_for,
                 tally=self._tally() if with_details else Tally(),
                 figures=self._figures() if with_details else Figures(),
+                owner=self._owner,
+                title=self._title,
             )
 
     def tasks(self, message: GetTasks) -> Message:
@@ -286,6 +288,8 @@ class JobMaster:
                 0 if self._journal is None else self._journal.epoch,
                 self._waiting_for,
                 figures=Figures() if self._ending is None else self._ending.figures,
+                owner=self._owner,
+                title=self._title,
             )
 
     def _tally(self) -> Tally:
@@ -394,6 +398,7 @@ class JobMaster:
         journal = Journal(context.clock, birth, me, lambda: context.leases.lease_s)
         with self._lock:
             self._name, self._journal = spec.name, journal
+            self._owner, self._title = spec.owner, spec.title
             self._stages = stages = StageSequence(spec)
             self._submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
@@ -510,7 +515,9 @@ class JobMaster:
         with self._lock:
             journal = self._journal
             progress = msgspec.structs.replace(self._progress(), phase="failed")
-            ending = JobEnd(progress, (), failure, name=self._name)
+            ending = JobEnd(
+                progress, (), failure, name=self._name, owner=self._owner, title=self._title
+            )
         if journal is None or not journal.epoch:
             return
         try:

@@ -105,13 +105,14 @@ class MasterRegistry:
         job = self._job(message.job_id)
         return job is None or job.ended_s is not None or (job.is_claimed and not message.begun)
 
-    def cancel(self, job_id: str) -> Message:
-        """Cancel a job. An ended job stays as it is."""
+    def cancel(self, job_id: str, by: str = "") -> Message:
+        """Cancel a job, in the name of ``by``. An ended job stays as it is."""
+        reason = f"{CANCELLED} by {by}" if by else CANCELLED
         job = self._job(job_id)
         # Also write it to the record: this node may not be the master yet, or no longer.
-        known = self.watcher.cancel(job_id, CANCELLED)
+        known = self.watcher.cancel(job_id, reason)
         if job is not None:
-            return Done() if job.put(Cancel(CANCELLED)) else Busy()
+            return Done() if job.put(Cancel(reason)) else Busy()
         return Done() if known else NoJob(job_id)
 
     def release(self, message: ReleaseJob) -> Message:

@@ -103,6 +103,8 @@ class _WatchedJob(msgspec.Struct):
     spec: BlockRef
     watch: JobWatch
     name: str = ""
+    owner: str = ""
+    title: str = ""
     result_ttl_s: float = 0.0  # 0: the node's setting
     birth: Birth | None = None  # known once the specification is read
     busy: bool = False  # a thread is working on it
@@ -197,6 +199,8 @@ class Watcher:
                 waiting_for=job.waiting_for,
                 tally=counted.tally,
                 figures=counted.figures,
+                owner=job.owner,
+                title=job.title,
             )
 
     def tasks(self, message: GetTasks) -> Message:
@@ -243,6 +247,8 @@ class Watcher:
                     epoch=job.watch.lease.epoch,
                     waiting_for=job.waiting_for,
                     note=job.note,
+                    owner=job.owner,
+                    title=job.title,
                 )
                 for job_id, job in list(self._jobs.items())[-LINES_MAX:]
                 if not self._is_mine(job_id)
@@ -364,6 +370,7 @@ class Watcher:
             birth = Birth.decode(spec.birth, job_id)
             with self._lock:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
+                job.owner, job.title = spec.owner, spec.title
                 if spec.plan is not None and not spec.plan.is_hidden:
                     # A client that attaches must learn that it is a pipeline.
                     stages = tuple(StageProgress(stage.name) for stage in spec.plan.stages)

@@ -420,6 +420,8 @@ class JobScheduler:
             name=self.spec.name,
             submitted_at_s=self.spec.submitted_at_s,
             timeline=self.timeline.brief(self._now_s),
+            owner=self.spec.owner,
+            title=self.spec.title,
         )
 
     def _commit(self) -> None:

@@ -176,6 +176,8 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     submitted_at_s: float = 0.0
     ended_at_s: float = 0.0
     timeline: Timeline = Timeline()  # a brief one
+    owner: str = ""
+    title: str = ""
 
     @property
     def has_results_inline(self) -> bool:

@@ -1,0 +1,51 @@
+"""Gives a job a title by which people find it in a list: "words on a.txt (count.py)"."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+
+from map_reduce.messages import BlockText, FileTexts, Split, count_split_records, get_split_path
+from map_reduce.util.redaction import redact_links
+
+TITLE_LENGTH_MAX = 200
+
+
+def make_title(name: str, splits: Sequence[Split]) -> str:
+    """Return the title of a job of this script, from its name and its input."""
+    title, data, script = _shorten(name), _describe_input(splits), _script()
+    title += f" on {data}" if data else ""
+    title += f" ({script})" if script else ""
+    return title[:TITLE_LENGTH_MAX].encode(errors="replace").decode()
+
+
+def _shorten(name: str) -> str:
+    """Of a function inside others, keep the innermost name."""
+    names = [part for part in name.split(".<locals>.") if part != "<lambda>"]
+    return names[-1] if names else "lambda"
+
+
+def _describe_input(splits: Sequence[Split]) -> str:
+    if not splits:
+        return ""
+    first, last = _path(splits[0]), _path(splits[-1])
+    if not first:
+        counts = [count_split_records(split) for split in splits]
+        total = 0 if None in counts else sum(filter(None, counts))
+        return f"{total:,} item{'s' * (total > 1)}" if total else ""
+    has_more = first != last or (isinstance(splits[0], FileTexts) and len(splits[0].files) > 1)
+    file = os.path.basename(redact_links(first).partition("?")[0])
+    return f"{file} and more" if has_more else file
+
+
+def _path(split: Split) -> str:
+    return split.path if isinstance(split, BlockText) else get_split_path(split)
+
+
+def _script() -> str:
+    """The file name of the running script; "" for a notebook, a prompt or an installed tool."""
+    main = sys.modules.get("__main__")
+    path = getattr(main, "__file__", None) or ""
+    is_script = getattr(main, "__spec__", None) is None and path.endswith(".py")
+    return os.path.basename(path) if is_script else ""
