@@ -210,4 +210,4 @@ def _address(peer: Member | Address) -> Address:
 
 def format_failure(peer: Member | Address, why: str) -> str:
     """The reason of a failure, beginning with the name of the peer."""
-    return why if why.startswith(f"{peer} ") else f"{peer}: {why}"
+    return why if why.startswith((f"{peer} ", f"{peer}: ")) else f"{peer}: {why}"

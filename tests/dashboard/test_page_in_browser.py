@@ -7,16 +7,20 @@ import shutil
 import time
 import types
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from map_reduce.client.cluster.findings import Finding
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.client.dashboard.server import DashboardServer
+from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.client.dashboard.views import large_ring_view
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.errors import ClusterError, JobCancelledError
 from map_reduce.job import Options
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.session.local_cluster import LocalCluster
@@ -98,7 +102,7 @@ def test_a_job_is_watched_until_its_end(browser: Any, script: Any, tmp_path: Pat
         page.get_by_role("link", name="<img").focus()
         page.keyboard.press("Enter")
         page.locator(".state.map").wait_for()
-        assert page.locator("h1").inner_text() == EVIL
+        assert page.locator("h1").inner_text().startswith(EVIL)
         fits(page)
         pipe.write_text(EVIL)
         page.locator(".state.done").wait_for()
@@ -205,6 +209,79 @@ def test_a_link_is_for_one_browser(browser: Any, script: Any) -> None:
     context.close()
 
 
+def test_a_job_is_found_and_cancelled_after_a_question(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    script.startup(["a"], inverse, total, name="another").result()
+    job = script.startup([str(pipe)], blocking_map, total, name="endless")
+    with opened(browser, script.dashboard()) as page:
+        page.get_by_role("link", name="another").wait_for()
+        page.get_by_label("Find a job").fill("ENDLESS")
+        page.get_by_role("link", name="another").wait_for(state="detached")
+        page.get_by_role("link", name="endless").click()
+        page.get_by_role("button", name="Cancel job").click()
+        page.get_by_role("button", name="Keep it running").click()
+        assert job.is_running
+        page.get_by_role("button", name="Cancel job").click()
+        page.get_by_role("button", name="Yes, cancel it").click()
+        page.locator(".state.cancelled").wait_for()
+        assert page.get_by_role("button", name="Cancel job").count() == 0
+    with pytest.raises(JobCancelledError):
+        job.result()
+
+
+def refuse(number: int, item: str) -> list[tuple[str, int]]:
+    raise ValueError(f"\x1b[31mred\x1b[0m {item}")
+
+
+def test_bad_records_can_be_read(browser: Any, script: Any) -> None:
+    job = script.startup(["x" * 150] * 30, refuse, total, options=Options(on_bad_record="skip"))
+    job.result()
+    with opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
+        card = page.locator(".card", has_text="30 bad records")
+        assert "ValueError: red x" in card.inner_text()
+        for width in WIDTHS:
+            page.set_viewport_size({"width": width, "height": 800})
+            assert card.locator("td").first.bounding_box()["width"] > 250
+
+
+class Changed:
+    """Passes on the answers of a source with other values, or fails."""
+
+    def __init__(self, source: Any, **values: Any) -> None:
+        self.source, self.values = source, values
+        self.is_down = False
+
+    def answer(self, question: str) -> Any:
+        if self.is_down:
+            raise ClusterError("no node answers")
+        return {**self.source.answer(question), **self.values}
+
+
+def test_problems_are_on_top_of_every_view_and_old_data_is_marked(
+    browser: Any, script: Any
+) -> None:
+    job = script.startup(["a"], inverse, total)
+    job.result()
+    missing = Finding("nodes", "", "2 of 3 nodes are in the ring; missing: b.example:9000")
+    health = ClusterHealth((missing,)).as_dict()
+    cluster = ClusterSource(script._access, "here")
+    source = Changed(cluster, health=health, state="map", master="b.example:9000")
+    with closing(DashboardServer(source)) as shown, opened(browser, shown.link()) as page:
+        for view, mark in (("ring", "tr"), (f"job/{job.id}", ".trouble"), ("", "#health")):
+            page.goto(f"{shown.address}#/{view}")
+            page.locator(mark, has_text="b.example:9000").wait_for()
+            assert "2 of 3 nodes" in page.locator("#health").inner_text()
+            assert page.get_by_text("All is well").count() == 0
+        page.locator(".jobs").first.wait_for()
+        source.is_down = True
+        page.locator(".stale #problem", has_text="as of").wait_for()
+        source.is_down = False
+        page.locator(".stale").wait_for(state="detached")
+
+
 class ManyNodes:
     """Answers the page with a ring of nodes that do not run."""
 
@@ -221,7 +298,6 @@ def test_a_large_ring_is_drawn_as_a_whole(browser: Any) -> None:
     shown = DashboardServer(ManyNodes(200))
     try:
         with opened(browser, f"{shown.link()}/ring") as page:
-            page.get_by_text("The 200 nodes as a table").click()
             page.locator("tbody tr").nth(99).wait_for()
             assert page.locator("tbody tr").count() == 100
             page.get_by_label("Find a node").fill("10.0.0.77")
@@ -246,9 +322,9 @@ def test_a_node_dies_while_the_ring_is_looked_at(browser: Any) -> None:
         page.get_by_text("All is well").wait_for()
         assert page.locator(".node").count() == 4
         page.locator(".node").nth(1).press("Enter")
-        page.get_by_role("cell", name="% of the circle").wait_for()
+        page.get_by_role("cell", name="% of the data").wait_for()
         fits(page)
         cluster.nodes[3].process.kill()
-        page.get_by_text("not whole", exact=True).wait_for()
-        page.get_by_text("whole", exact=True).wait_for(timeout=60_000)
+        page.locator("#health", has_text=str(cluster.nodes[3].address)).wait_for()
+        page.get_by_text("3 nodes up.").wait_for(timeout=60_000)
         assert page.locator(".node:not(.silent)").count() == 3

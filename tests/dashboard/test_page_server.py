@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import http.client
 import json
@@ -14,7 +15,8 @@ import pytest
 
 from map_reduce.client.dashboard.auth import KEYS_MAX, SessionStore
 from map_reduce.client.dashboard.cache import FRESH_S, ResponseCache
-from map_reduce.client.dashboard.server import SESSION_HEADER, DashboardServer
+from map_reduce.client.dashboard.server import AGE_HEADER, SESSION_HEADER, DashboardServer
+from map_reduce.client.dashboard.serving import cluster_label
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 
 TEXT = '</script><img src=x onerror="alert(1)"> & \u202e \ud800'
@@ -26,6 +28,12 @@ class FakeJobs:
     def __init__(self) -> None:
         self.asked = 0
         self.error: Exception | None = None
+        self.cancelled: list[str] = []
+
+    def cancel(self, job_id: str) -> None:
+        if self.error is not None:
+            raise self.error
+        self.cancelled.append(job_id)
 
     def answer(self, question: str) -> Any:
         if question != "jobs":
@@ -202,7 +210,39 @@ def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: DashboardSe
     assert sum(len(file.text) for file in files) < 100_000
 
 
+# ------------------------------------------------------------------ cancelling
+
+
+def test_only_the_page_itself_can_cancel_a_job() -> None:
+    jobs, job_id = FakeJobs(), "a" * 64
+    with contextlib.closing(DashboardServer(jobs)) as page:
+        session = with_session(log_in(page))
+        assert ask(page, "/cancel", "POST", job_id).status == 401
+        assert ask(page, f"/cancel?{job_id}", **session).status == 404
+        for header in (
+            {"Sec_Fetch_Site": "cross-site"},
+            {"Sec_Fetch_Site": "same-site"},
+            {"Origin": "https://evil.example"},
+            {"Origin": "null"},
+            {"Host": "evil.example"},
+        ):
+            assert ask(page, "/cancel", "POST", job_id, **header, **session).status == 403
+        for body in ("", job_id[:8], "../" + job_id):
+            assert ask(page, "/cancel", "POST", body, **session).status == 400
+        assert jobs.cancelled == []
+        assert ask(page, "/cancel", "POST", job_id, **session).status == 200
+        assert jobs.cancelled == [job_id]
+        jobs.error = ClusterError("no node answers")
+        refused = ask(page, "/cancel", "POST", job_id, **session)
+        assert (refused.status, refused.text) == (409, "no node answers")
+
+
 # ------------------------------------------------------------------ answers
+
+
+def test_only_a_random_name_of_a_cluster_is_shortened() -> None:
+    assert cluster_label("production-eu") == "cluster production-eu"
+    assert cluster_label("0123456789abcdef" * 2) == "cluster 01234567"
 
 
 def test_users_text_arrives_as_it_is(page: DashboardServer) -> None:
@@ -217,6 +257,7 @@ def test_an_answer_that_a_page_has_is_not_sent_again(page: DashboardServer) -> N
     tag = ask(page, "/answers/jobs", **with_session(session)).headers["ETag"]
     again = ask(page, "/answers/jobs", If_None_Match=tag, **with_session(session))
     assert (again.status, again.text) == (304, "")
+    assert float(again.headers[AGE_HEADER]) >= 0
 
 
 def test_an_unknown_question_is_not_found(page: DashboardServer) -> None:
@@ -261,6 +302,7 @@ def test_the_last_answers_stay_while_the_cluster_is_silent() -> None:
         responses.append(json.loads(gzip.decompress(answers.get("jobs").packed)))
     assert [response["values"] for response in responses] == [{"name": TEXT}] * 3
     assert [response["gone"] for response in responses] == [False, True, False]
+    assert answers.age_s(answers.get("jobs")) == 3 * FRESH_S
     assert responses[0]["problem"] == "no node answers"
     assert "ValueError" in responses[2]["problem"]
 

@@ -189,6 +189,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const mapped = progress.bytes_total && phase === "map" ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
   const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : left(span);
+  const { calls } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.rows.length;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
   // The number of map tasks grows while a job runs, since large ones are split. So it is not shown as a total.
@@ -201,6 +202,8 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
     h("div", { class: "under" },
       position,
       h("strong", {}, what, span && hasLaterStages && " in this stage")),
+    calls && !over && h("p", { class: "calls" }, h("strong", {}, `${calls.per_s < 100 ? calls.per_s.toFixed(1) : count(calls.per_s)} calls a second`),
+      ` · ${count(calls.started)} so far, ${count(calls.retried)} retried, ${count(calls.in_flight)} in flight`, calls.waiting > 0 && `, ${count(calls.waiting)} held back by the rate limit`),
     tasks?.waiting > 0 && h("p", { class: "note" }, `${many(tasks.waiting, "task")} ${tasks.waiting === 1 ? "waits" : "wait"}: `, user(tasks.why)),
   ];
 }
@@ -209,16 +212,11 @@ function drawStages(pipeline) {
   if (!pipeline) return [];
   const { columns, rows } = pipeline;
   const cell = (name, text, at) => {
-    const [column, isNumber] = columns[at];
-    if (column === "state") return h("td", {}, h("span", { class: `state ${name}` }, STATES[text] ?? text));
-    return h("td", { class: isNumber ? "n" : "wide" }, user(text));
+    if (columns[at][0] === "state") return h("span", { class: `state ${name}` }, stateName(text));
+    return text ? h("span", { class: IDLE.includes(name) && "idle" }, user(text)) : null;
   };
-  return [
-    h("h2", {}, "Stages"),
-    h("div", { class: "scroll" }, h("table", { class: "stages" },
-      h("thead", {}, h("tr", {}, columns.map(([column, isNumber]) => h("th", { class: isNumber && "n" }, column)))),
-      h("tbody", {}, rows.map(([name, cells]) => h("tr", { class: IDLE.includes(name) && "idle" }, cells.map((text, at) => cell(name, text, at))))))),
-  ];
+  const kinds = columns.map(([column, isNumber]) => [column, isNumber ? "n" : column === "state" ? "one" : "wide text"]);
+  return [h("h2", {}, "Stages"), h("div", { class: "stages" }, table(kinds, rows.map(([name, cells]) => cells.map((text, at) => cell(name, text, at)))))];
 }
 
 function drawTimeline(about) {
@@ -274,17 +272,17 @@ function drawSlow(about) {
   if (!about) return [];
   return [
     h("h2", {}, "Slowest tasks"),
-    table([["task", "one"], ["running for", "n"], ["similar tasks took", "n"], ["input read", "n"], ["why it is not done", "text"], ["node", "address"]],
+    table([["task", "one"], ["time so far", "n"], ["similar tasks took", "n"], ["input read", "n"], ["why it is not done", "text"], ["node", "address"]],
       about.slow.slice(0, 6).map((task) => [
         [task.name, task.first > 0 && h("small", {}, `its part from record ${count(task.first)} on`)], time(task.for_s), task.expected_s === null ? null : time(task.expected_s),
-        task.done === null ? null : percent(task.done), user(task.why), user(task.node)])),
+        task.done === null ? null : percent(task.done), user(task.why === "runs" ? "runs normally" : task.why), user(task.node)])),
   ];
 }
 
 function drawCost({ report, explanation, progress, memory, over }) {
   const figure = (name, value, note) => h("div", {}, h("dt", {}, name), h("dd", {}, value, note && h("small", {}, note)));
   const shares = [[report.reading_share, "reading"], [report.user_code_share, "in your functions"], [report.grouping_share, "grouping"]]
-    .filter(([share]) => share !== null).map(([share, name]) => `${Math.round(share * 100)} % ${name}`).join(", ");
+    .filter(([share]) => share >= 0.005).map(([share, name]) => `${Math.round(share * 100)}\u00a0% ${name}`).join(", ");
   const { calls } = progress;
   const told = over || report.attempts > 0; // the master adds them up now and then
   const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} × one core`;
@@ -293,8 +291,6 @@ function drawCost({ report, explanation, progress, memory, over }) {
     h("dl", { class: "figures" },
       figure("time", time(progress.elapsed_s), faster),
       figure("records read", short(progress.records)),
-      calls && figure("calls a second", calls.per_s < 100 ? calls.per_s.toFixed(1) : count(Math.round(calls.per_s)), `${count(calls.started)} so far, ${count(calls.retried)} retried`),
-      calls && figure("calls in flight", count(calls.in_flight), `${count(calls.waiting)} waiting for the rate`),
       !calls && report.calls > 0 && figure("calls", count(report.calls), `${count(report.calls_retried)} retried`),
       figure("input read", size(report.read_bytes || progress.bytes_done)),
       told && figure("shuffled", size(report.shuffled_bytes), "from map to reduce"),
@@ -302,7 +298,7 @@ function drawCost({ report, explanation, progress, memory, over }) {
       told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "all fitted in memory"),
       told && figure("processor time", time(report.cpu_s), shares !== "" && shares),
       told && figure("tasks restarted", count(report.repeated), `of ${many(report.attempts, "start")}`)),
-    report.cache && h("p", {}, "Cache: ", user(report.cache)),
+    report.cache && h("p", { class: "next" }, h("strong", {}, "Cache: "), user(report.cache)),
     explanation.advice.length > 0 && h("ul", { class: "advice" }, explanation.advice.map((line) => h("li", {}, line))),
   ];
 }

@@ -197,9 +197,10 @@ function drawTable({ ring, chosen, sought }, choose) {
   const isIll = (node) => node.state !== "member" || ill.includes(node.address);
   const nodes = ring.nodes.filter((node) => node.address.includes(sought)).sort((a, b) => isIll(b) - isIll(a));
   const listed = nodes.slice(0, ROWS_MAX);
+  const numbered = (number, name) => (ring.nodes.length > NUMBERED_MAX ? name : h("div", { class: "numbered" }, h("span", {}, number), name));
   const cells = (node) => [
-    [ring.nodes.length <= NUMBERED_MAX && h("span", { class: "number" }, ring.nodes.indexOf(node) + 1),
-      h("a", { href: "#/ring", "data-key": `row ${node.address}`, "aria-current": node.address === chosen && "true", onclick: (event) => { event.preventDefault(); choose(node.address); } }, user(node.address))],
+    numbered(ring.nodes.indexOf(node) + 1,
+      h("a", { href: "#/ring", "data-key": `row ${node.address}`, "aria-current": node.address === chosen && "true", onclick: (event) => { event.preventDefault(); choose(node.address); } }, user(node.address))),
     h("span", { class: `state ${isIll(node) ? "failed" : "done"}` }, isIll(node) && node.state === "member" ? "has a problem" : stateName(node)),
     meter({ used: node.busy, total: node.slots }, ({ used, total }) => `${used} of ${total} busy`),
     meter(node.cpu, ({ total }, share) => `${percent(share)} of ${short(total)}`),
@@ -207,7 +208,7 @@ function drawTable({ ring, chosen, sought }, choose) {
     meter(node.disk, ({ used, total }) => `${size(total - used)} free`, true),
     node.known && size(node.bytes),
   ];
-  const missingCells = (address) => [[h("span", { class: "number" }), user(address)], h("span", { class: "state failed" }, "missing"), ...COLUMNS.slice(2).map(() => null)];
+  const missingCells = (address) => [numbered("", user(address)), h("span", { class: "state failed" }, "missing"), ...COLUMNS.slice(2).map(() => null)];
   if (!nodes.length && !missing.length) return h("p", { class: "note" }, "No node has an address like that.");
   return [
     table(COLUMNS, [...missing.map(missingCells), ...listed.map(cells)]),
