@@ -270,6 +270,7 @@ def test_problems_are_on_top_of_every_view_and_old_data_is_marked(
     cluster = ClusterSource(script._access, "here")
     source = Changed(cluster, health=health, state="map", master="b.example:9000")
     with closing(DashboardServer(source)) as shown, opened(browser, shown.link()) as page:
+        page.locator("#health").wait_for()
         for view, mark in (("ring", "tr"), (f"job/{job.id}", ".trouble"), ("", "#health")):
             page.goto(f"{shown.address}#/{view}")
             page.locator(mark, has_text="b.example:9000").wait_for()
@@ -328,3 +329,8 @@ def test_a_node_dies_while_the_ring_is_looked_at(browser: Any) -> None:
         page.locator("#health", has_text=str(cluster.nodes[3].address)).wait_for()
         page.get_by_text("3 nodes up.").wait_for(timeout=60_000)
         assert page.locator(".node:not(.silent)").count() == 3
+        page.get_by_role("link", name="Jobs", exact=True).click()
+        page.get_by_text("task slots busy").wait_for()
+        for node in cluster.nodes[:3]:
+            node.process.kill()
+        page.locator(".stale #problem", has_text="as of").wait_for()
