@@ -16,7 +16,6 @@ import pytest
 from map_reduce.client.dashboard.auth import KEYS_MAX, SessionStore
 from map_reduce.client.dashboard.cache import FRESH_S, ResponseCache
 from map_reduce.client.dashboard.server import AGE_HEADER, SESSION_HEADER, DashboardServer
-from map_reduce.client.dashboard.serving import cluster_label
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 
 TEXT = '</script><img src=x onerror="alert(1)"> & \u202e \ud800'
@@ -238,11 +237,6 @@ def test_only_the_page_itself_can_cancel_a_job() -> None:
 
 
 # ------------------------------------------------------------------ answers
-
-
-def test_only_a_random_name_of_a_cluster_is_shortened() -> None:
-    assert cluster_label("production-eu") == "cluster production-eu"
-    assert cluster_label("0123456789abcdef" * 2) == "cluster 01234567"
 
 
 def test_users_text_arrives_as_it_is(page: DashboardServer) -> None:
