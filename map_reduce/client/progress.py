@@ -30,6 +30,7 @@ class StageInfo(msgspec.Struct, frozen=True):
         items: the items that it has written; 0 until it is done.
         shuffled_bytes: sent from its map tasks to its reduce tasks; 0 until it has ended.
         is_reused: whether it is done without having run, because it was in the cache.
+        remaining_s: the time that it still needs, by its pace so far; None if it is unknown.
     """
 
     number: int
@@ -44,11 +45,7 @@ class StageInfo(msgspec.Struct, frozen=True):
     shuffled_bytes: int
     elapsed_s: float
     is_reused: bool = False
-
-    @property
-    def remaining_s(self) -> float | None:
-        """The time that this stage still needs, by its pace so far; None if it is unknown."""
-        return _estimate_remaining_s(self.state, self.fraction, self.elapsed_s)
+    remaining_s: float | None = None
 
 
 def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
@@ -68,6 +65,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             shuffled_bytes=stage.shuffled_bytes,
             elapsed_s=stage.elapsed_s,
             is_reused=stage.is_reused,
+            remaining_s=_remaining_s(progress) if stage.phase in ("map", "reduce") else None,
         )
         for number, stage in enumerate(progress.stages, 1)
     )
@@ -100,10 +98,26 @@ def format_calls(calls: CallProgress | None) -> str:
     return ", ".join(parts)
 
 
-def _estimate_remaining_s(phase: str, fraction: float, elapsed_s: float) -> float | None:
-    if phase in ("map", "reduce") and fraction > 0:
-        return elapsed_s * (1 - fraction) / fraction
-    return None
+def _remaining_s(progress: Progress) -> float | None:
+    return None if progress.left is None else progress.left.likely_s
+
+
+def keep_counts(earlier: Progress, latest: Progress) -> Progress:
+    """Return the latest progress, with the earlier counts where it knows less. While a job gets a
+    new master, no node knows them, and then only those of finished tasks."""
+    if latest.phase in ENDED:
+        return latest
+    replace = msgspec.structs.replace
+    if latest.phase == "waiting" or latest.map_tasks_total == 0:
+        if not earlier.map_tasks_total:
+            return latest
+        elapsed_s = max(earlier.elapsed_s, latest.elapsed_s)
+        return replace(earlier, phase=latest.phase, elapsed_s=elapsed_s, calls=None, left=None)
+    return replace(
+        latest,
+        records=max(earlier.records, latest.records),
+        input_bytes_done=max(earlier.input_bytes_done, latest.input_bytes_done),
+    )
 
 
 class JobProgress(NamedTuple):
@@ -122,7 +136,7 @@ class JobProgress(NamedTuple):
     fraction: float
     """0 … 1, by bytes if they are known, otherwise by tasks."""
     remaining_s: float | None
-    """Estimated from the pace so far; None if it is unknown, as it is until the last stage of a
+    """For the current phase, by its pace so far; None if it is unknown, as it is until the last stage of a
     pipeline runs."""
 
     @property
@@ -144,10 +158,8 @@ class JobProgress(NamedTuple):
     @classmethod
     def of(cls, progress: Progress) -> JobProgress:
         fraction, stages = progress.fraction, list_stages(progress)
-        if stages:  # the pace of one stage says nothing about the next
-            remaining_s = stages[-1].remaining_s
-        else:
-            remaining_s = _estimate_remaining_s(progress.phase, fraction, progress.elapsed_s)
+        # The pace of one stage says nothing about the next.
+        remaining_s = stages[-1].remaining_s if stages else _remaining_s(progress)
         snapshot = cls(
             phase=progress.phase,
             tasks_done=progress.map_tasks_done + progress.reduce_tasks_done,

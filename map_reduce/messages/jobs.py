@@ -204,6 +204,14 @@ class JobsWatched(Response, frozen=True):
     epochs: tuple[int, ...]
 
 
+class TimeLeft(msgspec.Struct, frozen=True, array_like=True):
+    """The seconds that work still needs: at least, probably and at most."""
+
+    low_s: float
+    likely_s: float
+    high_s: float
+
+
 class Progress(msgspec.Struct, frozen=True, array_like=True):
     """The progress of a job. ``*_total`` is 0 while unknown; no number ever decreases."""
 
@@ -219,6 +227,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     elapsed_s: float = 0.0
     stages: tuple[StageProgress, ...] = ()  # of a pipeline
     calls: CallProgress | None = None  # while a stage with limits for calls runs; these can fall
+    left: TimeLeft | None = None  # of a pipeline: in its current stage; None if it is unknown
 
     @property
     def fraction(self) -> float:

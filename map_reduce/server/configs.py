@@ -342,6 +342,13 @@ class NodeConfig(_Settings):
         description="GPUs for workers, such as 0,1, or none; unset: those of CUDA_VISIBLE_DEVICES, "
         "or else all",
     )
+    extra_slots: int = _setting(
+        1,
+        "EXTRA_SLOTS",
+        0,
+        1,
+        "1: a job that long tasks keep from its share runs beside them; 0: it waits",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -102,6 +102,7 @@ def open_pool(
         tasks_per_worker_max=config.tasks_per_worker_max,
         gpus=find_gpus(config.gpus),
         holding_idle_s_max=idle.HOLDING_IDLE_S_MAX if sees_jobs_end else idle.IDLE_S_MAX,
+        extra_slots=bool(config.extra_slots),
     )
     return NodeWorkers(starting.scratch, pool)
 

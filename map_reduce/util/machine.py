@@ -79,12 +79,18 @@ def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> 
 
 def is_machine_low_on_memory() -> bool:
     """Whether little memory is left on the machine; False if unknown."""
+    available_bytes, total_bytes = _read_machine_memory()
+    return available_bytes < SPARE_SHARE * total_bytes
+
+
+def _read_machine_memory() -> tuple[float, float]:
+    """The machine's available and total bytes; infinite if unknown."""
     try:
         with open(MEMINFO, "rb") as file:
             numbers = dict(line.split()[:2] for line in file)
-        return int(numbers[b"MemAvailable:"]) < SPARE_SHARE * int(numbers[b"MemTotal:"])
+        return int(numbers[b"MemAvailable:"]) << 10, int(numbers[b"MemTotal:"]) << 10
     except (OSError, KeyError):
-        return False
+        return math.inf, math.inf
 
 
 def read_process_memory(pid: int) -> int:
@@ -157,6 +163,13 @@ def is_memory_tight(room: CgroupMemory) -> bool:
     if now is None:
         return is_machine_low_on_memory()
     return now.left_bytes < min(CROWDED_BYTES_MAX, now.limit_bytes // CROWDED_SHARE)
+
+
+def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
+    """Whether another process of this size fits, and memory is not tight already."""
+    now = room.look()
+    left_bytes = min(_read_machine_memory()[0], math.inf if now is None else now.left_bytes)
+    return size_bytes < left_bytes and not is_memory_tight(room)
 
 
 class _CgroupV2:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.progress import GAP_S_MAX, JobProgress, JobTimer
+from map_reduce.client.progress import GAP_S_MAX, JobProgress, JobTimer, keep_counts
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.messages import Progress
+from map_reduce.messages import Progress, TimeLeft
 
 
 def of(**fields):
@@ -18,12 +18,11 @@ def test_before_anything_is_known():
     assert (progress.phase, progress.fraction, progress.remaining_s) == ("waiting", 0.0, None)
 
 
-def test_fraction_and_estimate_follow_the_bytes():
+def test_the_fraction_follows_the_bytes():
     progress = of(
         phase="map", map_tasks_total=4, input_bytes_done=50, input_bytes_total=100, elapsed_s=3.0
     )
     assert progress.fraction == pytest.approx(0.375)
-    assert progress.remaining_s == pytest.approx(5.0)
 
 
 def test_reduce_tasks_count_for_the_rest():
@@ -33,11 +32,18 @@ def test_reduce_tasks_count_for_the_rest():
         map_tasks_total=4,
         reduce_tasks_done=1,
         reduce_tasks_total=2,
-        elapsed_s=7.0,
+        left=TimeLeft(0.5, 1.0, 2.0),
     )
     assert progress.fraction == pytest.approx(0.875)
     assert progress.remaining_s == pytest.approx(1.0)
     assert (progress.tasks_done, progress.tasks_total) == (5, 6)
+
+
+def test_counts_do_not_fall_while_a_job_gets_a_new_master():
+    before = Progress("map", 2, 8, records=90, left=TimeLeft(1, 2, 3))
+    during = keep_counts(before, Progress())
+    assert during == Progress("waiting", 2, 8, records=90)
+    assert keep_counts(during, Progress("map", 2, 8, records=40)).records == 90
 
 
 def test_a_finished_job_is_complete():

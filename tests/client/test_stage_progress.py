@@ -6,13 +6,12 @@ import pickle
 
 import pytest
 
-from map_reduce.client.dashboard.time_left import time_left
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.progress import JobProgress, format_position, list_stages
 from map_reduce.client.progress_bar import bar_html
 from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.jobs.scheduling.stage_totals import summarize
-from map_reduce.messages import Figures, Progress, Spread, Stage, StageProgress
+from map_reduce.messages import Figures, Progress, Spread, Stage, StageProgress, TimeLeft
 
 SMALL_SIDE = StageProgress("right side", "done", 1.0, 1, 1, 50, 50, 0, 0.1, is_broadcast=True)
 SKIPPED = StageProgress("join", "skipped", 1.0)
@@ -28,6 +27,7 @@ def joining(done, *later):
         input_bytes_total=1000,
         elapsed_s=100.1,
         stages=(SMALL_SIDE, SKIPPED, SKIPPED, probe, *later),
+        left=TimeLeft(300, 400, 500),
     )
 
 
@@ -60,9 +60,6 @@ def test_the_time_left_is_that_of_the_current_stage():
         "", JobProgress.of(last)
     )
     assert "about 400 s left in this stage" in bar_html("", JobProgress.of(earlier))
-    low_s, high_s = time_left(earlier, [])
-    assert 200 < low_s < 400 < high_s < 800
-    assert time_left(joining(0.001), []) is None
 
 
 def test_a_job_without_a_master_is_not_said_to_be_in_its_first_stage():

@@ -9,6 +9,7 @@ from functools import partial
 
 import msgspec
 
+from map_reduce.client.progress import keep_counts
 from map_reduce.errors import (
     ClusterError,
     JobLostError,
@@ -16,7 +17,17 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.messages import ENDED, Busy, CancelJob, Done, GetJob, JobStatus, NoJob, ReleaseJob
+from map_reduce.messages import (
+    ENDED,
+    Busy,
+    CancelJob,
+    Done,
+    GetJob,
+    JobStatus,
+    NoJob,
+    Progress,
+    ReleaseJob,
+)
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.placement import replica_group
 from map_reduce.session.cluster import Session
@@ -40,6 +51,7 @@ class JobPoller:
         self._job_id = job_id
         self._preferred: Address | None = None if master is None else master.address
         self._preferred_is_master = master is not None
+        self._progress = Progress()
         self.asked_s = 0.0
         """When the last request that got an answer was sent."""
 
@@ -69,7 +81,8 @@ class JobPoller:
             message = GetJob(self._job_id, first_part, tally, hold_s, begun)
             status = self._ask_round(message)
             if status is not None:
-                return status
+                self._progress = keep_counts(self._progress, status.progress)
+                return msgspec.structs.replace(status, progress=self._progress)
             pause.wait(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_S_MAX)
         raise Refused(

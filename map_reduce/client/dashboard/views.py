@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.dashboard.time_left import time_left
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress, format_position
@@ -114,10 +113,6 @@ def job_page_view(
         timeline: used if no node has the job's tasks.
     """
     progress, figures = job.progress, job.figures
-    latest, reduced = progress, 0.0
-    if tasks is not None:
-        latest = msgspec.structs.replace(progress, elapsed_s=tasks.now_ms / 1000)
-        reduced = tasks.reduced
     current_timeline = timeline if tasks is None else tasks.timeline
     return {
         "id": job.job_id,
@@ -127,7 +122,7 @@ def job_page_view(
         "state": progress.phase,
         "progress": _progress_view(progress),
         "pipeline": _pipeline_view(JobProgress.of(progress)),
-        "left": time_left(latest, current_timeline.marks if current_timeline else (), reduced),
+        "left": progress.left and (progress.left.low_s, progress.left.high_s),
         "master": str(status.master) if status and status.master else "",
         "masters": job.epoch,
         "waiting_for": [*map(str, status.waiting_for)] if status else [],

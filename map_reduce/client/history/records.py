@@ -147,6 +147,8 @@ class JobRecord:
         rows += [("records", f"{progress.records:,}")]
         rows += [("calls", format_calls(progress.calls))] if progress.calls else []
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
+        if self.counters and self.state not in ENDED:
+            rows.append(("", "counters are those of finished tasks; records include running ones"))
         if self.skipped_total:
             rows.append(("left out", f"{self.skipped_total:,} records and keys"))
             rows += [

@@ -43,11 +43,12 @@ class AttemptCounts:
         """Return how many attempts at these tasks were begun, and how many of them are repeats."""
         attempts = begun_tasks = 0
         for task in tasks:
-            attempts += task.attempts_begun
+            begun = task.attempts_begun - task.withdrawn
+            attempts += begun
             known = self._earlier.get((task.phase, task.index), {})
             if not task.place[1]:  # the first task of a split stands for all its parts
                 attempts += sum(known.values())
-            was_begun = task.attempts_begun or task.winner or task.attempts
+            was_begun = begun or task.winner or task.attempts
             begun_tasks += bool(was_begun or any(first == task.place[1] for first, _ in known))
         return attempts, max(0, attempts - begun_tasks)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.states import JobPhase
+from map_reduce.jobs.scheduling.time_left import TimeLeftEstimator, reduced_share
 from map_reduce.messages import Counts, Progress
 
 
@@ -17,9 +18,13 @@ class ProgressCounter:
     Args:
         records_total: if not 0, the share of the bytes that is done is that of the records. Slow
             records are read long before they are done.
+        reduces: whether reduce tasks follow the map tasks.
     """
 
-    def __init__(self, input_bytes_total: int, started_s: float, records_total: int = 0) -> None:
+    def __init__(
+        self, input_bytes_total: int, started_s: float, records_total: int = 0, reduces: bool = True
+    ) -> None:
+        self._time_left = TimeLeftEstimator(reduces)
         self._records_total = records_total
         self.records = 0
         self.input_bytes = 0
@@ -41,17 +46,30 @@ class ProgressCounter:
         """Stop the clock when the job ends."""
         self._ended_s = now_s
 
+    def sample(self, ledger: Ledger, now_s: float) -> None:
+        """Note how far the job is, for the estimate of the time left."""
+        maps, total = ledger.maps_total, self._input_bytes_total
+        if maps and not ledger.maps_missing:
+            self._time_left.note_reduced(reduced_share(ledger), now_s)
+        elif total:
+            self._time_left.note_mapped(self._bytes_done / total, now_s)
+        elif maps:
+            self._time_left.note_mapped(1 - ledger.maps_missing / maps, now_s)
+
+    @property
+    def _bytes_done(self) -> int:
+        total = self._input_bytes_total
+        if self._records_total:
+            return min(total, total * self.records // self._records_total)
+        return min(self.input_bytes, total) if total else self.input_bytes
+
     def show(self, phase: JobPhase, ledger: Ledger, now_s: float) -> Progress:
         maps, finals = ledger.maps_total, len(ledger.finals) - ledger.replaced
         mapped, reduced = maps - ledger.maps_missing, finals - ledger.finals_missing
         if not maps:  # the one task that does both is shown as a map task
             maps, mapped, finals, reduced = finals, reduced, 0, 0
         shown, total = self._shown, self._input_bytes_total
-        input_bytes = min(self.input_bytes, total) if total else self.input_bytes
-        if self._records_total:
-            input_bytes = min(total, total * self.records // self._records_total)
-        elif maps > shown.map_tasks_total > 0:  # tasks were divided: progress must not drop
-            input_bytes = max(input_bytes, total * shown.map_tasks_done // shown.map_tasks_total)
+        input_bytes = self._bytes_done
         if 0 < mapped == maps:
             input_bytes = max(input_bytes, total)
         elapsed_s = (now_s if self._ended_s is None else self._ended_s) - self._started_s
@@ -66,5 +84,6 @@ class ProgressCounter:
             input_bytes_total=total,
             attempts_failed=self.attempts_failed,
             elapsed_s=max(shown.elapsed_s, elapsed_s),
+            left=self._time_left.estimate() if self._ended_s is None else None,
         )
         return self._shown

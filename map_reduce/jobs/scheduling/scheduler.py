@@ -229,7 +229,9 @@ class JobScheduler:
         records = (
             sum(count_split_records(split) or 0 for split in spec.splits) if stage.calls else 0
         )
-        self._progress = ProgressCounter(spec.input_bytes, now_s - elapsed_s, records)
+        self._progress = ProgressCounter(
+            spec.input_bytes, now_s - elapsed_s, records, not stage.is_map_only
+        )
         self._running = RunningAttempts(self.nodes, self._progress)
         self._losses = LossTracker(
             self.ledger, self.nodes, self.commits, self._progress, losses_max
@@ -325,7 +327,7 @@ class JobScheduler:
         ledger, progress = self.ledger, self._progress
         missing = ledger.maps_missing + ledger.finals_missing
         tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
-        at_work = [attempt.node for attempt in self.attempts.values() if not attempt.waits]
+        at_work = [attempt.node for attempt in self.attempts.values() if not attempt.is_queued]
         memory_bytes = sum(node.memory_bytes for node in set(at_work))
         done = (progress.records, progress.input_bytes, tasks)
         self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
@@ -473,7 +475,8 @@ class JobScheduler:
         kind = MapTask if self.ledger.maps_missing else FinalTask
         for attempt, node in self.backups.to_move(self.attempts, kind, idle, self._now_s):
             attempt.task.moves += attempt.behind_others_s > 0
-            self._drop(attempt, stop=True)
+            attempt.task.withdrawn += 1
+            self._drop(attempt, stop=True, kind="")
             attempt.task.step(TaskStep.ALL_ATTEMPTS_GONE)
             self._start(attempt.task, node)
         for task, node in self.backups.wanted(self.attempts, kind, idle, self._now_s):
@@ -617,6 +620,7 @@ class JobScheduler:
         node = attempt.node
         self._drop(attempt, stop=not event.busy, kind="", is_over=event.busy)
         if event.busy:
+            attempt.task.withdrawn += 1
             node.heard_s = self._now_s
             self._stall_timeout.served(self._now_s)
         else:
@@ -691,6 +695,8 @@ class JobScheduler:
     def _on_tick(self) -> None:
         now_s = self._now_s
         self.nodes.wake_rested(now_s)
+        if self.phase is not JobPhase.WAITING:
+            self._progress.sample(self.ledger, now_s)
         if self.calls is not None:
             self.calls.sample(now_s)
         for attempt, why in self._running.overdue(

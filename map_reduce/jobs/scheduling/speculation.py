@@ -148,9 +148,7 @@ class BackupPolicy:
         """Yield attempts that wait for a slot while another node is idle, each with that node. As
         in :meth:`wanted`, one after another."""
         free = [node for node in idle.nodes if node.taken_until_s <= now_s]
-        for attempt in [
-            other for other in attempts.values() if other.waits or other.behind_others_s
-        ]:
+        for attempt in [other for other in attempts.values() if other.is_queued]:
             too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
             if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
                 continue

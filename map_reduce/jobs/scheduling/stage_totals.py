@@ -68,6 +68,7 @@ def add_progress(
         attempts_failed=earlier.attempts_failed + current.attempts_failed,
         elapsed_s=earlier.elapsed_s + current.elapsed_s,
         calls=current.calls,
+        left=current.left,
     )
 
 

@@ -254,6 +254,7 @@ class StageSequence:
             total,
             records=reading.records if is_done else calling.records,
             input_bytes_done=int(total.input_bytes_total * (1 if is_done else calling.fraction)),
+            left=total.left if reading.phase in ("done", "skipped") else None,
         )
 
     def figures(self, current: Figures) -> Figures:

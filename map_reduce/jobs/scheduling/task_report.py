@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.tasks import Attempt, ReduceTask
+from map_reduce.jobs.scheduling.time_left import reduced_share
 from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, get_split_path
 
 QUIET_SHARE = 1 / 3
@@ -28,7 +29,7 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
     ledger, timeline = scheduler.ledger, scheduler.timeline
     in_flight = list(scheduler.attempts.values())
     slowest = heapq.nsmallest(
-        SLOW_TASKS_MAX, in_flight, key=lambda other: (other.waits, other.since_s)
+        SLOW_TASKS_MAX, in_flight, key=lambda other: (other.is_queued, other.since_s)
     )
     waiting = 0 if scheduler.ending else len(scheduler.map_queue) + len(scheduler.final_queue)
     bars, per_bar = _bars(ledger.partition_bytes)
@@ -36,28 +37,14 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
         job_id=scheduler.spec.job_id,
         epoch=scheduler.epoch,
         now_ms=round(1000 * (now_s - timeline.began_s)),
-        timeline=timeline.snapshot([other for other in in_flight if not other.waits], now_s),
+        timeline=timeline.snapshot([other for other in in_flight if not other.is_queued], now_s),
         slow=tuple(_slow(scheduler, attempt, now_s) for attempt in slowest),
         waiting=waiting,
         waits_for=_waits_for(scheduler) if waiting else "",
         partitions=bars,
         per_bar=per_bar,
-        reduced=_reduced(scheduler),
+        reduced=reduced_share(ledger),
     )
-
-
-def _reduced(scheduler: JobScheduler) -> float:
-    """How many of the bytes to reduce are reduced, by ended and running tasks."""
-    ledger = scheduler.ledger
-    total = done = 0.0
-    for task in ledger.finals:
-        size_bytes = ledger.size_bytes(task)
-        total += size_bytes
-        if task.winner is not None:
-            done += size_bytes
-        elif task.attempts:
-            done += min(size_bytes, max(attempt.bytes_done for attempt in task.attempts))
-    return done / total if total else 0.0
 
 
 def _bars(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
@@ -105,6 +92,8 @@ def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
         return f"its node has not answered for {quiet_s:.0f} s"
     if attempt.waits:
         return "waits on its node for a free slot"
+    if attempt.behind_others_s:
+        return "waits on its node for a slot that another job has"
     if not attempt.taken and for_s > STILL_S:
         return "its node has not confirmed that it started"
     if others := [other.node.member for other in task.attempts if other is not attempt]:

@@ -84,6 +84,11 @@ class Attempt(msgspec.Struct, eq=False):
     bytes_done: int = 0
     progressed_s: float = 0.0  # when bytes_done last grew
 
+    @property
+    def is_queued(self) -> bool:
+        """Whether it waits for a slot, behind attempts of its own job or of others."""
+        return self.waits or self.behind_others_s > 0
+
 
 class Task(msgspec.Struct, eq=False):
     """The common fields of all kinds of tasks."""
@@ -96,6 +101,7 @@ class Task(msgspec.Struct, eq=False):
     attempts: tuple[Attempt, ...] = ()  # in flight
     attempts_begun: int = 0
     moves: int = 0  # of attempts that waited behind those of other jobs
+    withdrawn: int = 0  # attempts that only waited for a slot, or found no room on their node
     winner: AttemptId | None = None  # the attempt whose output counts
     endings: tuple[Ending, ...] = ()
     known_bad: tuple[Suspect, ...] = ()  # they ended attempts and are now left out

@@ -13,6 +13,9 @@ for new jobs (``idle.py``). ``slot.py`` supervises the attempts.
 A client that submits a job waits for the check of its functions and for its sample. These have
 their own slots, so they begin at once even if other jobs' tasks run for hours.
 
+While tasks of several jobs wait, one more thread opens extra slots for jobs that long tasks keep
+from their share (``fair_queue.py``).
+
 Callbacks run in the slot's thread, which does nothing else meanwhile. So they must leave slow work
 to other threads. Leaving all work to them would cost a short task more than its callback does.
 """
@@ -25,12 +28,13 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from map_reduce.errors import Refused
 from map_reduce.messages.work import Outcome, Rest, Running, WrittenLine
 from map_reduce.util.lazy import LazyLogger
-from map_reduce.util.machine import read_process_memory
+from map_reduce.util.machine import CgroupMemory, has_memory_for, read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
@@ -42,6 +46,9 @@ JOIN_WAIT_S = 10.0
 
 CHECKS_MAX = 4
 """Checks and samples that run at the same time, besides the tasks in the slots."""
+
+SHARES_CHECK_S = 0.1
+"""How often to look for jobs that are owed a slot, while tasks of several jobs wait."""
 
 
 class ProcessWorkerPool:
@@ -55,6 +62,7 @@ class ProcessWorkerPool:
         warm: how many processes to start now; the others start when there is work.
         gpus: those of the node.
         holding_idle_s_max: how long a process with values of ``per_worker`` waits for its job.
+        extra_slots: whether a job that long tasks keep from its share runs beside them.
     """
 
     def __init__(
@@ -66,6 +74,7 @@ class ProcessWorkerPool:
         warm: int = 1,
         gpus: Sequence[str] = (),
         holding_idle_s_max: float = HOLDING_IDLE_S_MAX,
+        extra_slots: bool = True,
     ) -> None:
         self.slots = slots
         self._lock = threading.Lock()
@@ -82,7 +91,10 @@ class ProcessWorkerPool:
             gpus=gpus,
             holding_idle_s_max=holding_idle_s_max,
         )
-        self._tasks = _SlotGroup("slot", slots, len(gpus))
+        self._tasks = _SlotGroup("slot", slots, len(gpus), slots + 1 if extra_slots else 0)
+        self._has_extra_slots = extra_slots
+        self._closing = threading.Condition(self._lock)
+        self._shares_watcher: threading.Thread | None = None
         self._checks = _SlotGroup("check", CHECKS_MAX)
         os.register_at_fork(after_in_child=_disown_after_fork(self))
 
@@ -97,6 +109,35 @@ class ProcessWorkerPool:
             group = self._group_for(task)
             if not self._assign_slot(group, task):
                 group.queue.put(task)
+                self._watch_shares()
+
+    def _watch_shares(self) -> None:
+        """Start the thread that opens extra slots, if it is needed. Call with the lock held."""
+        is_needed = self._has_extra_slots and self._tasks.queue.is_contested
+        if is_needed and self._shares_watcher is None:
+            self._shares_watcher = threading.Thread(
+                target=self._open_extra_slots, name="map-reduce-shares", daemon=True
+            )
+            self._shares_watcher.start()
+
+    def _open_extra_slots(self) -> None:
+        queue, fits = self._tasks.queue, partial(self._has_memory_for, CgroupMemory())
+        with self._lock:
+            try:
+                while queue.is_contested and not self._closed:
+                    if (task := queue.take(fits=fits)) is not None:
+                        self._occupy_slot(self._tasks, task)
+                    else:
+                        self._closing.wait(SHARES_CHECK_S)
+            finally:
+                self._shares_watcher = None
+
+    def _has_memory_for(self, room: CgroupMemory, task: Assignment) -> bool:
+        """Whether another process fits, as large as the job's limit or its other processes."""
+        slots = self._tasks.slots
+        pids = [slot.pid for slot in slots if slot.task is not None and slot.task.job == task.job]
+        sizes = [read_process_memory(pid) for pid in pids if pid is not None]
+        return has_memory_for(max([task.order.memory_mb_max << 20, *sizes]), room)
 
     def _group_for(self, task: Assignment) -> _SlotGroup:
         return self._checks if task.is_check else self._tasks
@@ -147,6 +188,7 @@ class ProcessWorkerPool:
             group.queue.forget(task)
         elif not self._assign_slot(group, task):
             group.queue.put_back(task)
+            self._watch_shares()
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
         """Do nothing: the node keeps the outputs."""
@@ -205,6 +247,8 @@ class ProcessWorkerPool:
         with self._lock:
             first, self._closed = not self._closed, True
             slots = (*self._tasks.slots, *self._checks.slots)
+            watcher = self._shares_watcher
+            self._closing.notify()
             if first:
                 self._unreported.clear()
                 for group in (self._tasks, self._checks):
@@ -214,6 +258,8 @@ class ProcessWorkerPool:
                     slot.wake()
         deadline_s = time.monotonic() + JOIN_WAIT_S
         ended = [slot.join(max(0.0, deadline_s - time.monotonic())) for slot in slots]
+        if watcher is not None:
+            watcher.join()
         self._idle.close()
         self._spawner.close()
         if not all(ended):
@@ -261,14 +307,14 @@ class ProcessWorkerPool:
 class _SlotGroup:
     """Slots, and the attempts that wait for them. Guarded by the pool's lock."""
 
-    def __init__(self, name: str, slots_max: int, gpus: int = 0) -> None:
+    def __init__(self, name: str, slots_max: int, gpus: int = 0, extra_slots_max: int = 0) -> None:
         self.name = name
         self.slots_max = slots_max
         self.slots: list[Slot] = []  # opened when there is work for them
-        self.queue = FairQueue(time.monotonic, gpus)
+        self.queue = FairQueue(time.monotonic, gpus, slots_max, extra_slots_max)
 
     def has_free_slot(self) -> bool:
-        return len(self.slots) < self.slots_max or any(slot.task is None for slot in self.slots)
+        return self.queue.running < self.slots_max
 
     def busy(self) -> int:
         """How many attempts run or wait."""

@@ -1,0 +1,37 @@
+"""People can tell whose job it is, what it works on, and who cancelled it."""
+
+import msgspec
+import pytest
+
+from map_reduce.client.titles import make_title
+from map_reduce.messages import CancelJob, Done, InlineItems, PastJob, Progress, Request
+from map_reduce.messages.history import SkimmedPastJob
+from map_reduce.transport.roles import THIS_PROCESS, Caller, Role
+from map_reduce.transport.wire import answer, encode_request
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [("client.<locals>.<lambda>", "client"), ("<lambda>", "lambda"), ("a.<locals>.b", "b")],
+)
+def test_a_title_has_the_function_and_the_input(name, shown):
+    splits = [InlineItems(b"", 600, 0, False)] * 2
+    assert make_title(name, splits).startswith(f"{shown} on 1,200 items")
+
+
+@pytest.mark.parametrize(
+    ("caller", "name"), [(Caller(Role.CLIENT, "alice", frozenset()), "alice"), (THIS_PROCESS, "")]
+)
+def test_who_cancels_is_taken_from_the_certificate(caller, name):
+    seen = []
+    request = encode_request(Request("", None, CancelJob("a" * 64, by="bob")))
+    answer(lambda request: seen.append(request.body.by) or Done(), request, caller)
+    assert seen == [name]
+
+
+def test_lists_have_the_owner_and_read_entries_without_one():
+    job = PastJob("a" * 64, "words", 1.0, 2.0, 1, Progress(), 0, owner="alice", title="words on a")
+    fields = msgspec.to_builtins(job)
+    for stored, owner in ((fields, "alice"), (fields[:-2], "")):
+        line = msgspec.json.decode(msgspec.json.encode(stored), type=SkimmedPastJob).line()
+        assert (line.name, line.owner) == ("words", owner)

@@ -1,0 +1,57 @@
+"""The time left goes by the work that is done, at the pace that the present master has seen."""
+
+import pytest
+
+from map_reduce.jobs.scheduling.time_left import TimeLeftEstimator
+
+
+def estimates(share_at, until_s, *, from_s=0.0, reduces=False):
+    estimator, found = TimeLeftEstimator(reduces), {}
+    for tick in range(int(4 * from_s), int(4 * until_s)):
+        estimator.note_mapped(share_at(tick / 4), tick / 4)
+        if (left := estimator.estimate()) is not None:
+            found[tick / 4] = left
+    return found
+
+
+@pytest.mark.parametrize("step_s", [1, 3, 20])
+@pytest.mark.parametrize("waited_s", [0, 100])
+def test_for_even_records_the_true_time_is_always_in_the_span(step_s, waited_s):
+    end_s = waited_s + 600
+    found = estimates(lambda at_s: max(0, at_s - waited_s) // step_s * step_s / 600, end_s)
+    assert waited_s + 3 <= min(found) <= waited_s + 2 * step_s + 3
+    assert all(left.low_s <= end_s - at_s <= left.high_s for at_s, left in found.items())
+    half = found[waited_s + 300]
+    assert half.high_s < 3 * half.low_s
+
+
+def test_the_time_and_the_work_of_earlier_masters_do_not_count():
+    def share_at(at_s):  # adopted attempts report a moment after the ledger is read
+        return 0.3 if at_s < 5000.5 else 0.5 + (at_s - 5000) / 100
+
+    assert estimates(share_at, 5020, from_s=5000)[5010].likely_s == pytest.approx(40)
+
+
+def test_lost_work_adds_to_the_rest():
+    found = estimates(lambda at_s: at_s / 100 - (0.4 if at_s > 50 else 0), 70)
+    assert found[60].likely_s == pytest.approx(80, rel=0.05)
+
+
+def test_a_job_that_slows_down_gets_a_wide_span():
+    left = estimates(lambda at_s: min(at_s / 100, 0.45 + at_s / 1000), 101)[100]
+    assert left.low_s < 100
+    assert left.high_s > 450
+
+
+def test_reducing_widens_the_span_and_has_its_own_pace():
+    plain, reduced = (estimates(lambda at_s: at_s / 100, 51, reduces=r)[50] for r in (False, True))
+    assert plain.low_s == reduced.low_s
+    assert plain.high_s < reduced.high_s
+    estimator = TimeLeftEstimator(reduces=True)
+    for second in range(100):
+        estimator.note_mapped(second / 100, second)
+    estimator.note_reduced(0.0, 100)
+    assert estimator.estimate() is None
+    for second in range(1, 6):
+        estimator.note_reduced(second / 10, 100 + second)
+    assert estimator.estimate().likely_s == pytest.approx(5)
