@@ -136,8 +136,8 @@ class JobProgress(NamedTuple):
     fraction: float
     """0 … 1, by bytes if they are known, otherwise by tasks."""
     remaining_s: float | None
-    """For the current phase, by its pace so far; None if it is unknown, as it is until the last stage of a
-    pipeline runs."""
+    """For the current phase, by its pace so far; None if it is unknown, as it is until the last
+    stage of a pipeline runs."""
 
     @property
     def stages(self) -> tuple[StageInfo, ...]:
@@ -171,13 +171,13 @@ class JobProgress(NamedTuple):
             fraction=fraction,
             remaining_s=remaining_s,
         )
-        return (
-            _PipelineProgress.with_stages(snapshot, stages, progress.calls) if stages else snapshot
-        )
+        if stages or progress.calls is not None:
+            return _PipelineProgress.with_stages(snapshot, stages, progress.calls)
+        return snapshot
 
 
 class _PipelineProgress(JobProgress):
-    """Keeps the stages beside the tuple, since programs unpack a fixed number of elements."""
+    """Keeps stages and calls beside the tuple, since programs unpack a fixed number of elements."""
 
     _stages: tuple[StageInfo, ...] = ()
     _calls: CallProgress | None = None

@@ -96,6 +96,9 @@ class Session:
         """The flags from :func:`flags_for` for this cluster."""
         self.certificate_name = ""
         """The name in this client's certificate, if it has one."""
+        self.is_quiet = False
+        self.notices: set[str] = set()
+        """What the user was told about input files; nothing is told if ``is_quiet``."""
         self.cluster_id = cluster_id
         self.cluster = cluster
         self._entries = tuple(entries)

@@ -12,7 +12,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.batches import UnreadableInput, read_batches
-from map_reduce.files import INPUT_FORMATS, Files
+from map_reduce.files import INPUT_FORMATS, Files, TableOfAnyKind
 from map_reduce.readers.lines import Undecodable
 
 ROOT = Path(__file__).parents[2]
@@ -23,7 +23,9 @@ def test_there_is_a_sample_of_each_kind() -> None:
     assert {sample.input_format for sample in SAMPLES.values()} == set(INPUT_FORMATS)
 
 
-@pytest.mark.parametrize("kind", sorted(kinds_of_files(), key=lambda kind: kind.__name__))
+@pytest.mark.parametrize(
+    "kind", sorted(kinds_of_files() - {TableOfAnyKind}, key=lambda kind: kind.__name__)
+)
 def test_each_kind_is_described(kind: type[Files]) -> None:
     name = kind.__name__
     assert getattr(map_reduce, name) is kind
@@ -31,7 +33,7 @@ def test_each_kind_is_described(kind: type[Files]) -> None:
     assert f".. autoclass:: {name}\n" in (ROOT / "docs/api.md").read_text()
 
 
-BINARY = {"parquet", "batches", "bytes"}
+BINARY = {"parquet", "batches", "bytes", "excel"}
 
 
 @pytest.mark.parametrize("name", sorted(SAMPLES.keys() - BINARY))

@@ -1,14 +1,19 @@
 """A job that long tasks keep from its share runs beside them."""
 
+import time
 from collections import Counter
 
 import msgspec
 import pytest
-from worker_orders import forever, order, result_of, start, wait_for
+from worker_orders import order, result_of, start, wait_for
 
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.fair_queue import LONG_TASK_S, NEW_JOB_WAIT_S, FairQueue
+
+
+def endless(index, item):
+    time.sleep(1000)
 
 
 class Node:
@@ -21,7 +26,7 @@ class Node:
         self.fill()
 
     def add(self, job, **fields):
-        wanted = msgspec.structs.replace(order(forever, [0], job_id=job), **fields)
+        wanted = msgspec.structs.replace(order(endless, [0], job_id=job), **fields)
         for _ in range(10):
             self.queue.put(Assignment(wanted, LocalInput(), lambda outcome, output: None))
 
@@ -70,7 +75,7 @@ def test_memory_workers_and_gpus_limit_extra_slots():
 @pytest.mark.long
 def test_a_small_job_ends_while_endless_tasks_have_all_slots(pool):
     for task in range(pool.slots):
-        start(pool, order(forever, [0], job_id="long", task=task))
+        start(pool, order(endless, [0], job_id="long", task=task))
     small = start(pool, order(lambda index, item: [(item, 1)], ["a"], job_id="small"))
     assert result_of(small.outcome()) == {"a": [1]}
     wait_for(lambda: [each.attempt.job_id for each in pool.running()] == ["long"] * pool.slots)
