@@ -330,8 +330,10 @@ class SchedulerCheck:
         self._shown = shown
         assert PROGRESS_OF_PHASE[before.phase] <= PROGRESS_OF_PHASE[shown.phase]
         for name in shown.__struct_fields__:
-            if name not in ("phase", "calls"):
+            if name not in ("phase", "calls", "left"):
                 assert getattr(before, name) <= getattr(shown, name), f"{name} went back"
+        if (left := shown.left) is not None:
+            assert 0 <= left.low_s <= left.likely_s <= left.high_s, f"{left} is no span"
         assert shown.map_tasks_done <= shown.map_tasks_total
         assert shown.reduce_tasks_done <= shown.reduce_tasks_total
         if shown.input_bytes_total:
