@@ -285,7 +285,7 @@ function drawCost({ report, explanation, progress, memory, over }) {
     .filter(([share]) => share >= 0.005).map(([share, name]) => `${Math.round(share * 100)}\u00a0% ${name}`).join(", ");
   const { calls } = progress;
   const told = over || report.attempts > 0; // the master adds them up now and then
-  const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} × one core`;
+  const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} times as fast as one core`;
   return [
     h("h2", {}, "What it costs"),
     h("dl", { class: "figures" },
