@@ -24,7 +24,7 @@ const COLOUR_CODES = /\x1b\[[0-9;?]*[A-Za-z]/g;
 /** A user's text, without codes for terminals. Its writing direction does not affect the text around it. */
 export const user = (text) => h("bdi", {}, String(text).replace(COLOUR_CODES, ""));
 
-/** A table whose rows become blocks on a narrow screen. ``columns``: [head, class]. ``rows``: lists of cells. */
+/** A table whose rows become blocks where there is little room. ``columns``: [head, class]. ``rows``: lists of cells. */
 export const table = (columns, rows) => h("div", { class: "scroll" }, h("table", { class: "stacks" },
   h("thead", {}, h("tr", {}, columns.map(([head, kind]) => h("th", { class: kind, scope: "col" }, head)))),
   h("tbody", {}, rows.map((cells) => h("tr", {}, cells.map((cell, at) => h("td", { class: columns[at][1], "data-head": columns[at][0] }, cell)))))));
