@@ -1,4 +1,4 @@
-"""Gives a job a title by which people find it in a list: "words on a.txt (count.py)"."""
+"""Gives a job a title by which people find it in a list: its name, input and script."""
 
 from __future__ import annotations
 

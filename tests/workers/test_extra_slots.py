@@ -1,6 +1,6 @@
 """A job that long tasks keep from its share runs beside them."""
 
-import time
+import threading
 from collections import Counter
 
 import msgspec
@@ -13,7 +13,7 @@ from map_reduce.workers.pool.fair_queue import LONG_TASK_S, NEW_JOB_WAIT_S, Fair
 
 
 def endless(index, item):
-    time.sleep(1000)
+    threading.Event().wait()
 
 
 class Node:
