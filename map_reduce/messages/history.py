@@ -17,7 +17,7 @@ PAST_LINES_MAX = 16
 """Most complete lines of the history in one answer: about 20 kB, and 512 kB at most."""
 
 
-class _PastJobStart(msgspec.Struct, frozen=True, array_like=True):
+class PastJobStart(msgspec.Struct, frozen=True, array_like=True):
     """The first fields of an ended job.
 
     Times are seconds since 1970: ``submitted_at_s`` by the client's clock, ``ended_at_s`` by that
@@ -33,14 +33,14 @@ class _PastJobStart(msgspec.Struct, frozen=True, array_like=True):
     skipped: int  # records and keys that were left out
 
 
-class PastJobLine(_PastJobStart, frozen=True, array_like=True):
+class PastJobLine(PastJobStart, frozen=True, array_like=True):
     """What lists of jobs show of a :class:`PastJob`."""
 
     owner: str = ""
     title: str = ""
 
 
-class PastJob(_PastJobStart, frozen=True, array_like=True):
+class PastJob(PastJobStart, frozen=True, array_like=True):
     """An ended job. Files keep it for weeks, so new fields, here and in its values, must come last
     and have a default."""
 
@@ -51,21 +51,6 @@ class PastJob(_PastJobStart, frozen=True, array_like=True):
     command: str = ""  # that started the job's script
     owner: str = ""
     title: str = ""
-
-
-class SkimmedPastJob(_PastJobStart, frozen=True, array_like=True):
-    """A :class:`PastJob` whose large fields are not decoded."""
-
-    failure: msgspec.Raw = msgspec.Raw()
-    tally: msgspec.Raw = msgspec.Raw()
-    figures: msgspec.Raw = msgspec.Raw()
-    timeline: msgspec.Raw = msgspec.Raw()
-    command: msgspec.Raw = msgspec.Raw()
-    owner: str = ""
-    title: str = ""
-
-    def line(self) -> PastJobLine:
-        return PastJobLine(*(getattr(self, name) for name in PastJobLine.__struct_fields__))
 
 
 class ListPastJobs(ClientRequest, frozen=True):

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from map_reduce.client.titles import make_title
+from map_reduce.jobs.history.entries import SkimmedPastJob
 from map_reduce.messages import CancelJob, Done, InlineItems, PastJob, Progress, Request
-from map_reduce.messages.history import SkimmedPastJob
 from map_reduce.transport.roles import THIS_PROCESS, Caller, Role
 from map_reduce.transport.wire import answer, encode_request
 

@@ -414,7 +414,7 @@ def test_a_task_queued_behind_other_jobs_moves_to_an_idle_node_at_once():
     [(at, running)] = cluster.running()
     assert at == third.node
     cluster.feed(cluster.end(at, running))
-    assert cluster.ending
+    assert (cluster.ending.figures.attempts, cluster.ending.figures.repeated) == (1, 0)
 
 
 def test_a_task_seldom_changes_nodes_if_other_jobs_have_all_slots():

@@ -12,7 +12,15 @@ import msgspec
 
 from map_reduce.errors import ProtocolError, shortened
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
-from map_reduce.messages import Failure, PastJob, StageProgress, Tally, Timeline
+from map_reduce.messages import (
+    Failure,
+    PastJob,
+    PastJobLine,
+    PastJobStart,
+    StageProgress,
+    Tally,
+    Timeline,
+)
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.records.lease import Lease
 from map_reduce.util.redaction import redact, redact_links
@@ -22,6 +30,21 @@ PAST_BYTES_MAX = 32 << 10
 
 STAGE_NAME_CHARACTERS_MIN = 20
 """Names of stages are cut to this length before other data is left out."""
+
+
+class SkimmedPastJob(PastJobStart, frozen=True, array_like=True):
+    """A :class:`PastJob` whose large fields are not decoded."""
+
+    failure: msgspec.Raw = msgspec.Raw()
+    tally: msgspec.Raw = msgspec.Raw()
+    figures: msgspec.Raw = msgspec.Raw()
+    timeline: msgspec.Raw = msgspec.Raw()
+    command: msgspec.Raw = msgspec.Raw()
+    owner: str = ""
+    title: str = ""
+
+    def line(self) -> PastJobLine:
+        return PastJobLine(*(getattr(self, name) for name in PastJobLine.__struct_fields__))
 
 
 def redact_entry(job: PastJob) -> PastJob:

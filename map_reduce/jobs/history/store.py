@@ -32,6 +32,7 @@ import msgspec
 
 from map_reduce.jobs.history.entries import (
     PAST_BYTES_MAX,
+    SkimmedPastJob,
     decode_entry,
     encode_entry,
     without_secrets,
@@ -49,7 +50,6 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
-from map_reduce.messages.history import SkimmedPastJob
 from map_reduce.transport.threads import try_start_thread
 from map_reduce.util.lazy import LazyLogger
 
