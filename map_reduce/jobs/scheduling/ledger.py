@@ -274,7 +274,9 @@ class Ledger:
 
     def _promote_to_whole(self, task: MapTask) -> WholeTask:
         """Replace the job's only map task, which has also reduced, by the job's only final task."""
-        whole = WholeTask(task.index, task.state, attempts_begun=task.attempts_begun)
+        whole = WholeTask(
+            task.index, task.state, attempts_begun=task.attempts_begun, withdrawn=task.withdrawn
+        )
         whole.endings, whole.known_bad, whole.losses = task.endings, task.known_bad, task.losses
         self.maps, self.maps_missing, self.maps_total = [], 0, 0
         self.finals, self.finals_missing = [whole], 1
