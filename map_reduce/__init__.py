@@ -79,15 +79,18 @@ _HOMES = {
 }
 """The modules of names that are not in :mod:`map_reduce.files`."""
 
+_MODULES = {"maps": "maps", "reducers": "reducers", "certs": "transport.certificates"}
+"""Names that are modules. ``certs`` is a former name, which programs import."""
+
 
 def __getattr__(name: str) -> Any:
     # Import late, because worker processes import this package and need none of these names.
-    if name not in __all__:
+    if name not in __all__ and name not in _MODULES:
         raise AttributeError(f"module 'map_reduce' has no attribute {name!r}")
     import importlib
 
-    if name in ("maps", "reducers"):
-        return importlib.import_module(f"map_reduce.{name}")
+    if name in _MODULES:
+        return importlib.import_module(f"map_reduce.{_MODULES[name]}")
     home = next((home for home, names in _HOMES.items() if name in names), "files")
     return getattr(importlib.import_module(f"map_reduce.{home}"), name)
 
