@@ -141,6 +141,8 @@ class Options(msgspec.Struct, frozen=True):
             because each holds a large model (``docs/models.md``).
         gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
             on nodes that have them.
+        on_package_mismatch: what happens if a node lacks a package that the job uses, or has
+            another version: "warn", the default; "fail", before anything runs; or "ignore".
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -159,6 +161,7 @@ class Options(msgspec.Struct, frozen=True):
     retry: Retry | int | None = None
     workers_per_node: int | None = None
     gpus_per_worker: int = 0
+    on_package_mismatch: str = "warn"
 
     def __post_init__(self) -> None:
         choose_policy(None, self.concurrency, self.rate, self.retry)
@@ -203,6 +206,11 @@ class Options(msgspec.Struct, frozen=True):
         if not (type(gpus) is int and 0 <= gpus <= PER_NODE_MAX):
             raise ConfigError(
                 f"gpus_per_worker is {gpus!r}; it is a whole number from 0 to {PER_NODE_MAX}"
+            )
+        if self.on_package_mismatch not in ("warn", "fail", "ignore"):
+            raise ConfigError(
+                f"on_package_mismatch is {shown(self.on_package_mismatch)}; it can be 'warn', "
+                "'fail' or 'ignore'"
             )
         if type(self.profile) is not bool:
             raise ConfigError(f"profile is {self.profile!r}; it can be True or False")

@@ -22,7 +22,14 @@ from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
+from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.findings import EXIT_STATUSES, diagnose_ring
+from map_reduce.client.cluster.packages import (
+    CURE,
+    EnvironmentDifferences,
+    compare_environments,
+    list_nodes,
+)
 from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
@@ -46,10 +53,11 @@ class CheckResult(NamedTuple):
     text: str
     status: int = 0
     advice: str = ""
+    is_note: bool = False
 
     def __str__(self) -> str:
         if not self.status:
-            return f"  ok     {self.text}"
+            return f"  {'note' if self.is_note else 'ok':7}{self.text}"
         return f"  WRONG  {self.text}" + (f"\n         do: {self.advice}" if self.advice else "")
 
 
@@ -154,6 +162,8 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
             yield CheckResult("map-reduce cluster --nodes 3 --detach")
             return
         report = ring_report(address, certs)
+        with open_cluster(address, certs) as access:
+            packages = compare_environments(access, [*report.nodes])
     except NoNodeError as error:
         advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
         yield CheckResult(str(error), EXIT_STATUSES["ring"], advice)
@@ -163,6 +173,7 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
         yield CheckResult(str(error), EXIT_USAGE)
     else:
         yield from _check_ring(report, cluster.source)
+        yield from _check_packages(packages)
 
 
 def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
@@ -182,6 +193,22 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         yield CheckResult(text, 1, "finish the upgrade, one node after another")
     if size in SMALL_RING_WARNINGS:
         yield CheckResult(SMALL_RING_WARNINGS[size])
+
+
+def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:
+    """A missing package is only a note: few jobs use all packages, and tasks avoid such nodes."""
+    if found.versions:
+        text = "\n           ".join(["packages have different versions:", *found.versions])
+        yield CheckResult(text, 1, CURE)
+    if found.missing:
+        heading = "some packages are not everywhere, and tasks avoid nodes that lack one of theirs:"
+        text = "\n           ".join([heading, *found.missing])
+        yield CheckResult(f"{text}\n         if jobs need them, {CURE}", is_note=True)
+    if found.silent:
+        text = f"no list of packages came from {list_nodes(found.silent)}"
+        yield CheckResult(text, is_note=True)
+    elif found.compared and not (found.versions or found.missing):
+        yield CheckResult("the nodes have the same packages as this environment")
 
 
 def diagnose(options: argparse.Namespace) -> int:

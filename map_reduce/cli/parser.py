@@ -193,6 +193,12 @@ def _add_run(commands: Any) -> None:
     add("--memory", type=int, metavar="MIB", help="MiB of memory that a worker process can use")
     add("--workers-per-node", type=int, metavar="N", help="at most N worker processes on a node")
     add("--gpus-per-worker", type=int, metavar="N", help="give each worker process N GPUs")
+    add(
+        "--on-package-mismatch",
+        choices=("warn", "fail", "ignore"),
+        default="warn",
+        help="what to do if nodes lack a package or have another version (default: warn)",
+    )
     add("--no-backups", action="store_true", help="do not start slow tasks a second time")
     add("--profile", action="store_true", help="measure how much time each function takes")
     add("--dashboard", action="store_true", help="print a link to a page about the job")

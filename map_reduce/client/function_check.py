@@ -34,7 +34,7 @@ from map_reduce.messages import (
     Split,
     names,
 )
-from map_reduce.messages.identifiers import Member, identifier_of
+from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.util.lazy import LazyLogger
@@ -56,11 +56,17 @@ WORKERS_DIED_MAX = 2
 
 
 class FunctionCheck:
-    """Runs the checks of one job's functions."""
+    """Runs the checks of one job's functions, on any nodes but the ``avoided`` ones."""
 
     def __init__(
-        self, access: Session, job_id: str, functions: Functions, options: Options
+        self,
+        access: Session,
+        job_id: str,
+        functions: Functions,
+        options: Options,
+        avoided: frozenset[Member] = frozenset(),
     ) -> None:
+        self._avoided = avoided
         self._options = options
         self._access = access
         self._job_id = job_id
@@ -110,7 +116,7 @@ class FunctionCheck:
         workers_died = 0
         position = identifier_of(self._job_id)
         while time.monotonic() < deadline_s:
-            for member in self._access.with_retries(partial(self._access.locate, position)):
+            for member in self._choose_nodes(position):
                 try:
                     return self._run_on(member, sample, deadline_s)
                 except WorkerDiedError:
@@ -125,6 +131,12 @@ class FunctionCheck:
             "job %s: no node has checked its functions within %g s", self._job_id, CHECK_S_MAX
         )
         return None
+
+    def _choose_nodes(self, position: Identifier) -> list[Member]:
+        near = self._access.with_retries(partial(self._access.locate, position))
+        return [member for member in near if member not in self._avoided] or [
+            member for member in self._access.last_members if member not in self._avoided
+        ]
 
     def _run_on(
         self, member: Member, sample: SampleWork | None, deadline_s: float

@@ -79,10 +79,12 @@ from map_reduce.shipping.installed_imports import digest_of_imports, slow_import
 from map_reduce.util.lazy import LazyLogger, LazyModule
 
 if TYPE_CHECKING:
+    from map_reduce.client import package_check
     from map_reduce.client.caching import jobs as cached_jobs
     from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for jobs that have a cache, or sort
+else:  # only for jobs that use installed packages, have a cache, or sort
+    package_check = LazyModule("map_reduce.client.package_check")
     cached_jobs = LazyModule("map_reduce.client.caching.jobs")
     key_sampling = LazyModule("map_reduce.client.inputs.key_sampling")
 
@@ -139,6 +141,7 @@ def submit(
 
     Raises:
         UserCodeError, InputError: the functions or the data cannot be used; nothing has run.
+        ConfigError: the packages of the nodes differ, and the job's options forbid that.
         ClusterError: the cluster does not answer, or did not take the job.
     """
     access.check_usable()
@@ -153,8 +156,9 @@ def submit(
     chained = any(isinstance(source, RingInput) for source in sources)
     submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}, chained))
     with submission.undone_on_failure():
+        avoided = submission.check_packages()
         functions = submission.ship_functions()
-        check = FunctionCheck(access, submission.job_id, functions, job.options)
+        check = FunctionCheck(access, submission.job_id, functions, job.options, avoided)
         if stages is None:
             numbered = needs_line_numbers(job, without_buffers(submission.pickled))
         else:
@@ -248,7 +252,11 @@ class _Submission:
         self._access = access
         self._job = job
         self._slots = slots
-        self.pickled = pickle_functions(job, private=access.is_private, chained=chained)
+        self._packages: set[str] = set()
+        self._avoided: frozenset[Member] = frozenset()
+        self.pickled = pickle_functions(
+            job, private=access.is_private, chained=chained, packages=self._packages
+        )
         self._imports = b""
         if access.is_private:
             self._imports = slow_imports(without_buffers(self.pickled))
@@ -272,6 +280,13 @@ class _Submission:
         starter = min(nearest, key=lambda node: self._access.peers.is_silent(node.address))
         return Birth(self._access.blocks.digest_of(self.pickled), nonce, members, starter)
 
+    def check_packages(self) -> frozenset[Member]:
+        """Compare the job's packages with those of the nodes, and return the nodes to avoid."""
+        if self._packages and not self._access.is_embedded:
+            policy = self._job.options.on_package_mismatch
+            self._avoided = package_check.check_packages(self._access, self._packages, policy)
+        return self._avoided
+
     def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
         """Return the splits of a sample, small enough for one message: large ones become blocks."""
         bytes_max = SPEC_INLINE_BYTES_MAX // max(1, len(sample))
@@ -293,6 +308,8 @@ class _Submission:
     ) -> SubmittedJob:
         """Store the specification, and wait until the cluster has accepted the job."""
         splits, readers, input_bytes, *_ = split_input
+        are_readers_avoided = bool(readers) and self._avoided.issuperset(readers)
+        avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),
@@ -305,7 +322,7 @@ class _Submission:
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
-            rules=_task_rules(self._job.options),
+            rules=_task_rules(self._job.options, avoided),
             bounds=bounds,
             plan=plan,
             cache=cache,
@@ -441,7 +458,7 @@ class _Submission:
         return Functions(b"", ref, digest, self._imports)
 
 
-def _task_rules(options: Options) -> TaskRules:
+def _task_rules(options: Options, avoided: tuple[Member, ...]) -> TaskRules:
     skip = options.skip
     return TaskRules(
         skips=skip is not None,
@@ -455,4 +472,5 @@ def _task_rules(options: Options) -> TaskRules:
         profile=options.profile,
         workers_per_node=options.workers_per_node or 0,
         gpus_per_worker=options.gpus_per_worker,
+        avoided_nodes=avoided,
     )

@@ -1,4 +1,4 @@
-"""Digests the versions of installed packages, and of the packages that these require."""
+"""Finds and digests the versions of installed packages, and of the packages that these require."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from map_reduce.pickling.ownership import (
     is_user_module,
     package_folders,
 )
+from map_reduce.util.environment import import_path
 
 _NOT_PACKAGES = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, ""}
 
@@ -36,12 +37,33 @@ def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:
     """Return a part for each installed package to which these modules belong."""
     parts = {}
     for top in sorted({name.partition(".")[0] for name in modules} - _NOT_PACKAGES):
-        if not is_user_module(sys.modules.get(top)) and (paths := _find_paths(top)):
+        if not is_user_module(sys.modules.get(top)) and (paths := find_paths(top)):
             parts[f"the package {top}"] = digest_literal([*map(_describe, paths)])
     return parts
 
 
-def _find_paths(top: str) -> list[str]:
+def find_versions(modules: Iterable[str]) -> dict[str, dict[str, str]]:
+    """Return those of the top-level modules that this process could import. Each has the versions
+    of the projects that have installed it, and of those that these require."""
+    found = {}
+    for top in modules:
+        if top.isidentifier() and (paths := find_paths(top)):
+            found[top] = {name: v for path in paths for name, v in _read_versions(path)[0].items()}
+    return found
+
+
+def list_distributions() -> dict[str, str]:
+    """Return the versions of all projects on the import path; of two, that which is found first."""
+    versions = {}
+    for folder in filter(os.path.isdir, reversed(import_path())):
+        if os.access(folder, os.R_OK):
+            stamp = os.stat(folder).st_mtime_ns
+            for project, record in _list_records(folder, stamp).items():
+                versions[project] = _read_distribution(record, stamp).version
+    return versions
+
+
+def find_paths(top: str) -> list[str]:
     """Return the folders of a package or the file of a module, without importing it."""
     if (module := sys.modules.get(top)) is not None:
         folders, file = package_folders(module), getattr(module, "__file__", None)
@@ -53,6 +75,17 @@ def _find_paths(top: str) -> list[str]:
 
 
 def _describe(path: str) -> object:
+    versions, is_released = _read_versions(path)
+    if is_released:
+        return sorted(versions.items())
+    folder = os.path.dirname(path)
+    files = (file for file in iter_files(path) if file.endswith((".py", *EXTENSION_SUFFIXES)))
+    return sorted(versions.items()), [(os.path.relpath(f, folder), digest_file(f)) for f in files]
+
+
+def _read_versions(path: str) -> tuple[dict[str, str], bool]:
+    """Return the versions of the projects that a package consists of and requires, and whether the
+    package changes only with these."""
     folder, name = os.path.split(path)
     stamp = os.stat(folder or ".").st_mtime_ns  # installing a package changes it
     records = _list_records(folder, stamp)
@@ -64,10 +97,8 @@ def _describe(path: str) -> object:
             distribution = _read_distribution(records[project], stamp)
             versions[project] = distribution.version
             needed += distribution.requires
-    if owners and all(_read_distribution(records[owner], stamp).is_released for owner in owners):
-        return sorted(versions.items())
-    files = (file for file in iter_files(path) if file.endswith((".py", *EXTENSION_SUFFIXES)))
-    return sorted(versions.items()), [(os.path.relpath(f, folder), digest_file(f)) for f in files]
+    released = [_read_distribution(records[owner], stamp).is_released for owner in owners]
+    return versions, bool(released) and all(released)
 
 
 @functools.lru_cache(maxsize=64)

@@ -107,6 +107,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     profile: bool = False
     workers_per_node: Count = 0  # 0: no limit
     gpus_per_worker: Count = 0
+    avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

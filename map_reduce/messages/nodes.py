@@ -37,6 +37,21 @@ class FilesSeen(Response, frozen=True):
     all_seen: bool
 
 
+class GetPackages(ClientRequest, frozen=True):
+    """Ask which of these top-level modules the node's workers can import. -> NodePackages"""
+
+    modules: tuple[str, ...] = ()
+    files: tuple[tuple[str, FileStamp], ...] = ()  # modules of the script, with one of their files
+    lists_all: bool = False
+
+
+class NodePackages(Response, frozen=True):
+    has_slots: bool
+    modules: dict[str, dict[str, str]]  # those installed, with the versions of their projects
+    borrowed: tuple[str, ...]  # not installed, but the node sees the script's files
+    distributions: dict[str, str]  # with ``lists_all``: the version of every project
+
+
 class CheckFunctions(ClientRequest, frozen=True):
     """Unpickle these functions in a worker process, and map ``sample`` by them, if there is one. ->
     Done; GetCheck returns the verdict"""

@@ -68,6 +68,7 @@ from map_reduce.messages import (
     GetCluster,
     GetNode,
     GetOutput,
+    GetPackages,
     GetPastJobs,
     ListPastJobs,
     Message,
@@ -576,6 +577,7 @@ class Node:
             GetOutput: self.outputs.get_lines,
             NewPastJobs: self.history.news,
             CheckFiles: lambda m: FilesSeen(self._sees_files(m.files)),
+            GetPackages: self._describe_packages,
             GetNode: lambda m: self._status(),
             AcceptNodes: lambda m: self._accept_nodes(),
             StopNode: lambda m: self._request_stop(),
@@ -587,6 +589,11 @@ class Node:
             if self._remote_workers is None
             else self._remote_workers.sees(files)
         )
+
+    def _describe_packages(self, request: GetPackages) -> Message:
+        from map_reduce.server.packages import describe_packages  # late: not for an embedded node
+
+        return describe_packages(request, has_slots=self.config.slots > 0)
 
     def _describe_cluster(self) -> Message:
         return Cluster(self.peers.cluster_id, self.cluster.settings(), PYTHON, VERSION)

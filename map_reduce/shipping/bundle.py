@@ -37,6 +37,7 @@ from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.shipping import bytecode, monkeypatches, script
 from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
+from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.shipping.modules import ModuleSources
 from map_reduce.shipping.process_objects import (
     process_object_reducers,
@@ -97,13 +98,19 @@ _INSTALLED: dict[str, types.ModuleType] = {}
 
 
 def pickle_with_bundle(
-    value: Any, bytes_max: int, *, private: bool = False, chained: bool = False
+    value: Any,
+    bytes_max: int,
+    *,
+    private: bool = False,
+    chained: bool = False,
+    packages: set[str] | None = None,
 ) -> bytes:
     """Return a pickle of ``value`` that first loads what it needs; ``pickle.loads`` opens it.
 
     Args:
         private: whether to send all environment variables.
         chained: whether to send the classes that earlier jobs have sent, as they are now.
+        packages: a set to which the installed top-level modules that ``value`` uses are added.
 
     Raises:
         FunctionError: it would take more than ``bytes_max``.
@@ -118,10 +125,13 @@ def pickle_with_bundle(
         raise
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
         shared = None
-    if shared == frozenset():
-        return pickled
-    pickled = b""  # it can be large
-    return _build_pickle(value, BundleBuilder(bytes_max, shared, chained), private)
+    if shared != frozenset():
+        pickled = b""  # it can be large
+        builder = BundleBuilder(bytes_max, shared, chained)
+        pickled = _build_pickle(value, builder, private)
+    if packages is not None:
+        packages |= builder.packages
+    return pickled
 
 
 def _build_pickle(value: Any, builder: BundleBuilder, private: bool) -> bytes:
@@ -197,6 +207,10 @@ class BundleBuilder:
         self.shared = shared
         self.shared_after_all: frozenset[str] = frozenset()
         """Modules of which objects were copied, although nodes import them."""
+        self.named_modules: set[str] = set()
+        """The modules that the pickled objects are from."""
+        self.packages: set[str] = set()
+        """The top-level modules that the functions use, and that nodes must have installed."""
         self._copied: set[str] = set()
         self._bytes_max = bytes_max
         self._taken_bytes = 0
@@ -292,6 +306,9 @@ class BundleBuilder:
         rest = self._earlier_classes(main) if self._chained else []
         self._walk_all()
         rest += self._pickle_main_globals(main) if self._main_by_name else ()
+        # Settings and changes, which follow, also concern packages that only the script uses.
+        named = {name for name in self.named_modules if name in sys.modules}
+        self.packages = select_packages(named | self._sources.others, self._sources.has)
         for (module, *path), value in monkeypatches.changed_by_script():
             self._add_change(module, path, value)
         settings = process_settings.capture_settings(self.pickle_value)
@@ -615,6 +632,18 @@ def _is_module(value: Any) -> bool:
     return issubclass(type(value), types.ModuleType)  # isinstance would evaluate a lazy object
 
 
+def _name_module_of(value: Any) -> str:
+    """Return the name of a module, or of the module that defines a function or an object's type."""
+    kind = type(value)
+    if issubclass(kind, types.ModuleType):
+        name = object.__getattribute__(value, "__dict__").get("__name__")
+    elif issubclass(kind, type | types.FunctionType | types.BuiltinFunctionType):
+        name = getattr(value, "__module__", None)
+    else:
+        name = getattr(kind, "__module__", None)
+    return name if isinstance(name, str) else ""
+
+
 def _has_identity(value: Any) -> bool:
     """Whether an object must stay the same object as in a module, and not become a copy. False for
     objects that several modules can share by chance, such as a compiled pattern."""
@@ -647,6 +676,7 @@ class _TrackingPickler(ArrayPickler):
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         self._builder.markers.consider(value)
+        self._builder.named_modules.add(_name_module_of(value))
         if (reducer := self._process_reducers.get(kind)) is not None:
             return reducer(value)
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:

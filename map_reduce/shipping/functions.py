@@ -24,7 +24,9 @@ _ROLES = ("map", "reduce", "combine", "sort", "sort_values", "save_as")
 _NESTED = 0x10  # ``inspect.CO_NESTED``, without the import
 
 
-def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) -> bytes:
+def pickle_functions(
+    job: Job, *, private: bool = False, chained: bool = False, packages: set[str] | None = None
+) -> bytes:
     """Return the pickled tuple (map, reduce, combine or None, sort, sort_values, save_as), with
     everything that the functions need of the user's modules.
 
@@ -32,6 +34,7 @@ def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) 
         private: only this user's own workers on this machine see the pickle, so it can contain all
             environment variables, secrets included.
         chained: the input is in the cluster already, as the results of a job or as a dataset.
+        packages: a set to which the installed top-level modules that the job uses are added.
 
     Raises:
         FunctionError: a function does not pickle; the message names the object and the path to it.
@@ -40,7 +43,11 @@ def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) 
     return _pickle_or_explain(
         job,
         functools.partial(
-            pickle_with_bundle, bytes_max=FUNCTIONS_BYTES_MAX, private=private, chained=chained
+            pickle_with_bundle,
+            bytes_max=FUNCTIONS_BYTES_MAX,
+            private=private,
+            chained=chained,
+            packages=packages,
         ),
     )
 

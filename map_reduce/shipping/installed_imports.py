@@ -1,18 +1,27 @@
-"""Summarises the installed packages that the script has imported, for nodes to preload them."""
+"""Summarises the installed packages that the script has imported, and that a job uses."""
 
 from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Callable, Iterable
 
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.pickling.ownership import DEPENDENCIES, THIS_LIBRARY, is_user_module
+from map_reduce.pickling.ownership import DEPENDENCIES, MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.util import environment
 
 FEW_MODULES, MANY_MODULES = 20, 700
 """Importing fewer modules takes no time; importing many takes seconds."""
 
 _ALWAYS_IMPORTED = sys.stdlib_module_names | DEPENDENCIES | {THIS_LIBRARY, "cffi", "_cffi_backend"}
+
+_IN_EVERY_JOB = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, "cloudpickle", "msgspec", ""}
+
+
+def select_packages(modules: Iterable[str], is_sent: Callable[[str], bool]) -> set[str]:
+    """Return the top-level names of those modules that nodes must have installed."""
+    roots = {name.partition(".")[0] for name in modules} - _IN_EVERY_JOB
+    return {root for root in roots if not (is_sent(root) or is_user_module(sys.modules.get(root)))}
 
 
 def digest_of_imports() -> bytes:

@@ -49,6 +49,8 @@ class ModuleSources:
         """Needed modules that cannot be made again from a source file."""
         self.imported: set[str] = set()
         """Modules that other modules import."""
+        self.others: set[str] = set()
+        """Needed modules that are not the user's own, or that the script cannot find."""
         self._found: dict[str, ModuleSource] = {}
         self._needed: deque[str] = deque()
         self._codes: list[types.CodeType] = []
@@ -127,10 +129,12 @@ class ModuleSources:
         if module is None:
             spec = _find_spec(name)
             if spec is None or not _is_own_spec(spec):
+                self.others.add(name)
                 return
             file, folders = spec.origin, spec.submodule_search_locations
         else:
             if not is_user_module(module):
+                self.others.add(name)
                 return
             spec = module.__spec__
             file, folders = getattr(module, "__file__", None), package_folders(module) or None

@@ -31,7 +31,7 @@ CLIENTS_ASK = {
     *("GetPlace", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
     *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
-    *("ListPastJobs", "GetPastJobs", "GetOutput"),
+    *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
 }
 """Whoever lets clients send one more has to write it here, too."""

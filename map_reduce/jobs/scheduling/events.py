@@ -36,6 +36,8 @@ class NodeSlots(msgspec.Struct, frozen=True):
         slots = min(self.slots, rules.workers_per_node or self.slots)
         if rules.gpus_per_worker:
             slots = min(slots, self.gpus // rules.gpus_per_worker)
+        if self.member in rules.avoided_nodes:
+            slots = 0
         return self if slots == self.slots else NodeSlots(self.member, slots, self.gpus)
 
 

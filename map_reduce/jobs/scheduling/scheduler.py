@@ -359,7 +359,7 @@ class JobScheduler:
 
     def _on_taken_over(self, event: TakenOver) -> None:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
-        self.nodes.update(event.nodes, self._now_s)
+        self.nodes.update([node.for_job(self.spec.rules) for node in event.nodes], self._now_s)
         if self.spec.splits:
             restore(self.ledger, self.nodes, self._progress, self.spec, event)
             for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):

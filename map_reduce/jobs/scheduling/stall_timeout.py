@@ -57,5 +57,7 @@ class StallTimeout:
         elif now_s - self._served_s > bound_s:
             if slots:
                 return job_failures.all_nodes_refused(bound_s, self._last_refusal)
+            if any(node.member in self._spec.rules.avoided_nodes for node in nodes):
+                return job_failures.no_node_with_packages(bound_s)
             return job_failures.no_gpus(gpus) if gpus else job_failures.no_node(bound_s)
         return failure
