@@ -72,7 +72,7 @@ def check_packages(access: Session, modules: Collection[str], policy: str) -> fr
     if not differences and not borrowed and len(answers) == len(members):
         _agreed[access] = subject, time.monotonic() + AGREEMENT_VALID_S
     if is_strict and nodes:  # the versions of a silent node are unknown
-        return frozenset(members) - answers.keys()
+        return frozenset(members).difference(answers)
     return avoided
 
 

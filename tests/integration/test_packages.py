@@ -216,7 +216,7 @@ def test_an_embedded_node_compares_nothing(scene):
     script = """
 import sys, rates
 from map_reduce import ServerInterface
-server = ServerInterface("local")
+server = ServerInterface(slots=1)
 print(server.startup([1], lambda n, item: [(rates.rate(), 1)], lambda key, values: 1).result())
 print("map_reduce.client.package_check" in sys.modules)
 """
