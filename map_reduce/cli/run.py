@@ -84,7 +84,7 @@ def run_job(options: argparse.Namespace) -> int:
         memory_mb_max=options.memory,
         workers_per_node=options.workers_per_node,
         gpus_per_worker=options.gpus_per_worker or 0,
-        on_package_mismatch=options.on_package_mismatch,
+        on_package_mismatch=options.on_package_mismatch or "warn",
         backups=False if options.no_backups else None,
         profile=options.profile,
         cache=cache or False,

@@ -196,7 +196,6 @@ def _add_job_options(add: Any) -> None:
     add(
         "--on-package-mismatch",
         choices=("warn", "fail", "ignore"),
-        default="warn",
         help="what to do if nodes lack a package or have another version (default: warn)",
     )
     add("--no-backups", action="store_true", help="do not start slow tasks a second time")
