@@ -29,8 +29,7 @@ WORST_FIRST = ("ring", "nodes", "records", "disk", "certificates", "copies")
 
 
 WAIT_ADVICE = (
-    "wait a minute and look again; if the problem remains, read the logs of the nodes that it "
-    "names"
+    "wait a minute and look again; if the problem remains, read the logs of the nodes that it names"
 )
 
 

@@ -105,7 +105,8 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
     if status == 407 or "Proxy" in type(error).__name__:
         return transient_error(
             f"cannot read {name!r} through the proxy: {reason}. Correct http_proxy or https_proxy, "
-            "as in http://user:password@host:port, or add the server to no_proxy",
+            "as in http://user:password@host:port, "  # pragma: allowlist secret
+            "or add the server to no_proxy",
             reason,
         )
     denied = isinstance(error, PermissionError) or status in (401, 403)
