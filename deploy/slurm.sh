@@ -7,7 +7,7 @@
 # the memory for each worker. ServerInterface() and map-reduce find the ring in your program, which runs
 # on the first host. The job ends with it, and with its status.
 #
-# map-reduce[certs] must be installed in the same folder on all hosts, as in an environment below your
+# map-reduce and cryptography must be in the same folder on all hosts, as in an environment below your
 # home folder. Activate it before you submit the job. Settings that you export (MR_...) win over those here.
 #SBATCH --job-name=map-reduce
 #SBATCH --ntasks-per-node=1

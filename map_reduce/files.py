@@ -498,7 +498,7 @@ class Parquet(Files[int, Any]):
             :class:`pyarrow.RecordBatch`. Calculations on whole columns are many times faster this
             way.
 
-    It needs pyarrow: ``pip install 'map-reduce[parquet]'``. Missing values are ``None``. Times are
+    It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Times are
     precise to the microsecond.
     """
 

@@ -2,7 +2,7 @@
 
     python scripts/audit.py
 
-Run by scripts/check. The first half needs pip-audit (``pip install 'map-reduce[audit]'``) and a
+Run by scripts/check. The first half needs pip-audit (``pip install pip-audit``) and a
 service that knows of vulnerabilities, the second detect-secrets: where one of them cannot be had,
 one line says so, and that half is left out. Ends with 1 if something was found.
 """

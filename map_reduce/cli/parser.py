@@ -21,6 +21,7 @@ from map_reduce.cli.flags import (
 )
 from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.cli.run_flags import add_run_command
+from map_reduce.cli.up_parser import add_up_and_down
 from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.lazy import LazyModule
 
@@ -67,6 +68,7 @@ def build_parser() -> Parser:
     add_run_command(commands).set_defaults(command=lambda options: run_command.run_job(options))
     _add_job_commands(commands)
     _add_cache(commands)
+    add_up_and_down(commands)
     _add_cluster_commands(commands)
     _add_node(commands)
     _add_dashboard(commands)

@@ -23,6 +23,8 @@ from map_reduce.util.scratch import ScratchFolder
 VERSION_CHECK_S_MAX = 120.0
 """An engine may have to start workers first."""
 
+_PACKAGES = {"dask": "distributed", "ray": "'ray[client]'", "spark": "pyspark"}
+
 
 def resolve_engine(target: Any) -> Engine:
     """Return the engine at an address, or for an object of a cluster's library.
@@ -75,7 +77,7 @@ def _opener(kind: str) -> Callable[[str], Engine]:
     except ImportError as error:
         raise ConfigError(
             f"{kind}:// needs a package that is not installed ({error}): "
-            f"pip install 'map-reduce[{kind}]'"
+            f"pip install {_PACKAGES[kind]}"
         ) from error
     raise ConfigError(f"there is no engine {kind!r}; use dask, ray or spark")
 

@@ -220,7 +220,7 @@ def _parse_file(path: str) -> Any:
         import yaml
     except ImportError:
         raise ConfigError(
-            f"{path} is in YAML; to read it, run pip install 'map-reduce[mrjob]', or ignore the "
+            f"{path} is in YAML; to read it, run pip install pyyaml, or ignore the "
             "file with --no-conf"
         ) from None
 

@@ -13,7 +13,7 @@ def import_pyarrow(purpose: str = "to read Parquet and Arrow files") -> ModuleTy
         import pyarrow
     except ImportError as error:
         raise InputUnreadableError(
-            f"{purpose}, run pip install 'map-reduce[parquet]' on every node ({error})"
+            f"{purpose}, run pip install pyarrow on every node ({error})"
         ) from error
     module: ModuleType = pyarrow
     return module

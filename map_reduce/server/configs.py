@@ -342,10 +342,18 @@ class NodeConfig(_Settings):
         description="GPUs for workers, such as 0,1, or none; unset: those of CUDA_VISIBLE_DEVICES, "
         "or else all",
     )
+    bulk_port: int = _setting(
+        0, "BULK_PORT", 0, 65535, "second port to listen on, for bulk data; 0 takes a free one"
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
         parse_metrics_address(self.metrics_address)
+        if self.bulk_port and self.bulk_port == self.port:
+            raise ConfigError(
+                f"bulk_port (MR_BULK_PORT) and port (MR_PORT) are both {self.port}; a node needs "
+                "two different ports"
+            )
         listed = self.gpus.replace(",", " ").split()
         if listed and listed != ["none"] and len(machine.find_gpus(self.gpus)) != len(listed):
             raise ConfigError(

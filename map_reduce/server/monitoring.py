@@ -42,9 +42,7 @@ REQUESTS_MAX = 16
 REQUEST_S_MAX = 10.0
 
 TEXT = "text/plain; charset=utf-8"
-WITHOUT_CLIENT = (
-    "/metrics needs the package prometheus-client: run pip install 'map-reduce[metrics]'"
-)
+WITHOUT_CLIENT = "/metrics needs the package prometheus-client: run pip install prometheus-client"
 
 
 class LatestVitals:

@@ -78,7 +78,9 @@ def serve(
         if monitoring is not None:
             closers.callback(monitoring.close)
         node = Node(
-            PyroTransport(own_credentials, packing=bool(config.compression)),
+            PyroTransport(
+                own_credentials, packing=bool(config.compression), bulk_port=config.bulk_port
+            ),
             cluster=cluster,
             config=config,
             join=seeds,

@@ -24,7 +24,7 @@ try:
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 except ImportError as error:
     raise ConfigError(
-        "making certificates needs the package cryptography; run pip install 'map-reduce[certs]' "
+        "making certificates needs the package cryptography; run pip install cryptography "
         f"({error})"
     ) from error
 

@@ -94,8 +94,10 @@ class PyroTransport:
         idle_s_max: float = 30.0,
         limits: ConnectionLimits | None = None,
         packing: bool = True,
+        bulk_port: int = 0,
     ) -> None:
         self._limits = limits
+        self._bulk_port = bulk_port
         self._handlers_max = (request_handlers_max, bulk_handlers_max)
         self._credentials = credentials
         self._link_speeds = LinkSpeeds(packing=packing)
@@ -118,7 +120,7 @@ class PyroTransport:
                 raise ConfigError(f"this transport is closed or already listens at {self._address}")
             control = _bind_socket(host, address.port, address)
             try:
-                bulk = _bind_socket(host, 0, Address(host, 0))
+                bulk = _bind_socket(host, self._bulk_port, Address(host, self._bulk_port))
             except BaseException:
                 control.close()
                 raise

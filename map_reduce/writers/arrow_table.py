@@ -28,7 +28,7 @@ def require_pyarrow() -> Any:
         import pyarrow as pa
     except ImportError as error:
         raise ConfigError(
-            f"to have results as a table, run pip install 'map-reduce[parquet]' ({error})"
+            f"to have results as a table, run pip install pyarrow ({error})"
         ) from error
     return pa
 

@@ -26,7 +26,7 @@ def make_compressor(packing: str) -> Compressor:
         compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:
         raise ConfigError(
-            "to save results compressed with Zstandard, run pip install 'map-reduce[zstd]' here "
+            "to save results compressed with Zstandard, run pip install backports.zstd here "
             "and on every node; gz needs nothing"
         ) from None
     return compressor

@@ -46,7 +46,7 @@ def check_format(format: str, allowed: tuple[str, ...] = FORMATS) -> None:
         from importlib.util import find_spec  # late: few jobs need it
 
         if find_spec("pyarrow") is None:
-            raise ConfigError("to save Parquet files, run pip install 'map-reduce[parquet]'")
+            raise ConfigError("to save Parquet files, run pip install pyarrow")
 
 
 def check_header(header: Header, format: str) -> None:

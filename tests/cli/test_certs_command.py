@@ -203,5 +203,5 @@ def test_without_the_cryptography_package(
     monkeypatch.setitem(sys.modules, "cryptography", None)
     monkeypatch.delitem(sys.modules, "map_reduce.transport.authority")
     monkeypatch.delitem(sys.modules, "map_reduce.transport.certificates")
-    assert "pip install 'map-reduce[certs]'" in run("issue", "n1", "--host", "::1", status=2)
+    assert "pip install cryptography" in run("issue", "n1", "--host", "::1", status=2)
     assert "authority" in run("show")

@@ -274,7 +274,7 @@ def test_packed_formats_are_known(monkeypatch):
             check_format(wrong)
     for module in ("compression", "compression.zstd", "backports", "backports.zstd"):
         monkeypatch.setitem(sys.modules, module, None)
-    with pytest.raises(ConfigError, match=r"pip install 'map-reduce\[zstd\]' here and on every"):
+    with pytest.raises(ConfigError, match=r"pip install backports.zstd here and on every"):
         check_format("csv.zst")
 
 

@@ -95,5 +95,5 @@ def test_an_error_in_a_configuration_file_names_the_file(
 
 def test_yaml_needs_a_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "yaml", None)
-    with pytest.raises(ConfigError, match=r"pip install 'map-reduce\[mrjob\]'"):
+    with pytest.raises(ConfigError, match=r"pip install pyyaml"):
         read_conf(None, None)

@@ -31,6 +31,7 @@ SCRIPTS = (
     "test_engines",
     "test_browser",
     "test_hadoop",
+    "test_up",
 )
 CONTAINER_SCRIPTS = (
     *("batch_run", "batch_kill", "batch_scale", "batch_tail", "run_client", "run_container"),

@@ -48,7 +48,7 @@ LAYERS = [
     {"engines"},
     {"client"},
     {"pipeline"},
-    {"mrjob", "testing"},
+    {"deployment", "mrjob", "testing"},
     {"cli", "simulation"},
     {"__init__", "__main__"},
 ]

@@ -286,7 +286,7 @@ def test_a_column_alone_is_a_list_of_values() -> None:
 
 def test_without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "pyarrow", None)
-    with pytest.raises(InputError, match=r"pip install 'map-reduce\[parquet\]'"):
+    with pytest.raises(InputError, match=r"pip install pyarrow"):
         pyarrow_import.import_pyarrow()
     with pytest.raises(InputTypeError, match=r"or pass frame.to_dicts\(\)"):
         describe_input(pl.DataFrame(ROWS))

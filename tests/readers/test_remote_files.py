@@ -545,11 +545,11 @@ def test_options_that_cannot_be_sent() -> None:
 @pytest.mark.parametrize(
     ("address", "without", "advice"),
     [
-        ("s3://books/a", "fsspec", r"pip install 'map-reduce\[s3\]' here and on every node"),
-        ("s3://books/a", "s3fs", r"pip install 'map-reduce\[s3\]'"),
-        ("gs://books/a", "gcsfs", r"pip install 'map-reduce\[gs\]'"),
-        ("https://{nobody}/a", "aiohttp", r"pip install 'map-reduce\[http\]'"),
-        ("hdfs://{nobody}/a", "hdfs_native", r"pip install 'map-reduce\[hdfs\]'"),
+        ("s3://books/a", "fsspec", r"pip install s3fs here and on every node"),
+        ("s3://books/a", "s3fs", r"pip install s3fs"),
+        ("gs://books/a", "gcsfs", r"pip install gcsfs"),
+        ("https://{nobody}/a", "aiohttp", r"pip install fsspec aiohttp"),
+        ("hdfs://{nobody}/a", "hdfs_native", r"pip install hdfs-native"),
         (
             "webhdfs://{nobody}/a",
             "requests",

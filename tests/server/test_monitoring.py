@@ -181,7 +181,7 @@ def test_without_the_client_of_prometheus_there_is_still_health(
     assert ask(server.address, "/health").status == 200
     missing = ask(server.address, "/metrics")
     assert missing.status == 501
-    assert "map-reduce[metrics]" in missing.text
+    assert "prometheus-client" in missing.text
 
 
 def test_dashboard_goes_by_labels_that_there_are(server: MonitoringServer) -> None:

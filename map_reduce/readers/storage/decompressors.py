@@ -85,9 +85,10 @@ def _open_lz4(source: Any, path: str) -> Any:
 
 
 def _not_installed_error(path: str, packing: str) -> InputUnreadableError:
+    package = "backports.zstd" if packing == "zstd" else packing
     return InputUnreadableError(
         f"{path!r} is compressed with {packing}; to read it, run pip install "
-        f"'map-reduce[{packing}]' on every node, or unpack it with {packing} -d"
+        f"{package} on every node, or unpack it with {packing} -d"
     )
 
 

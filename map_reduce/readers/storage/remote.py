@@ -22,15 +22,15 @@ from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, redact_address, split_address
 
-_EXTRAS = {
-    "gs": "gs",
-    "gcs": "gs",
-    "http": "http",
-    "https": "http",
-    **dict.fromkeys(NATIVE_SCHEMES, "hdfs"),
-    **dict.fromkeys(S3_SCHEMES, "s3"),
+_PACKAGES = {
+    "gs": "gcsfs",
+    "gcs": "gcsfs",
+    "http": "fsspec aiohttp",
+    "https": "fsspec aiohttp",
+    **dict.fromkeys(NATIVE_SCHEMES, "hdfs-native"),
+    **dict.fromkeys(S3_SCHEMES, "s3fs"),
 }
-"""The extra of this package that each scheme needs."""
+"""The packages that each scheme needs."""
 
 
 def open_store(address: str, storage: Storage) -> RemoteStore:
@@ -66,9 +66,10 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
 
 
 def _install_advice(scheme: str, address: str, error: Exception) -> str:
-    extra = _EXTRAS.get(scheme)
-    what = f"'map-reduce[{extra}]'" if extra else "fsspec"
-    more = "" if extra else f", and the package that it needs for {scheme}:// ({error})"
+    what = _PACKAGES.get(scheme, "fsspec")
+    more = (
+        "" if scheme in _PACKAGES else f", and the package that it needs for {scheme}:// ({error})"
+    )
     return (
         f"to use {redact_address(address)!r}, run pip install {what} here and on every node{more}"
     )

@@ -1,0 +1,88 @@
+"""The commands ``map-reduce up`` and ``down``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from map_reduce._version import PYTHON
+from map_reduce.cli.exit_status import EXIT_FAILED
+from map_reduce.deployment.down import take_down
+from map_reduce.deployment.hosts import SshHost, parse_host, parse_hosts_file
+from map_reduce.deployment.planning import apply_flags
+from map_reduce.deployment.state import lock_deployment
+from map_reduce.errors import ConfigError
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.deployment import up
+else:  # it needs an extra, but `down` does not
+    up = LazyModule("map_reduce.deployment.up")
+
+
+def run_up(options: argparse.Namespace) -> int:
+    """Set up the cluster, or bring it up to date."""
+    named = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
+    changes = {"python_version": PYTHON, **_read_common_flags(options)}
+    for name in ("python", "port", "folder"):
+        if (value := getattr(options, name)) is not None:
+            changes[name] = value
+    if options.requirements is not None:
+        changes["requirements"] = options.requirements and os.path.abspath(options.requirements)
+    with lock_deployment() as known:
+        deployment = apply_flags(known, changes, options.env)
+        return _report(up.bring_up(deployment, named, options.wait, _show))
+
+
+def run_down(options: argparse.Namespace) -> int:
+    """Stop the cluster, or remove hosts from it."""
+    names = [parse_host(text).name for text in options.names]
+    with lock_deployment() as known:
+        deployment = apply_flags(known, _read_common_flags(options), ())
+        return _report(
+            take_down(deployment, names, options.wait, _show, delete_data=options.delete_data)
+        )
+
+
+def _read_hosts(path: Path | None) -> list[SshHost]:
+    if path is None:
+        return []
+    try:
+        hosts = parse_hosts_file(path.read_text(encoding="utf-8-sig", errors="replace"))
+    except OSError as error:
+        raise ConfigError(f"--hosts {path} cannot be read: {error.strerror}") from error
+    if not hosts:
+        raise ConfigError(f"--hosts {path} names no host; write one on each line")
+    return hosts
+
+
+def _read_common_flags(options: argparse.Namespace) -> dict[str, Any]:
+    """Check the flags of both commands, and return what they change in the deployment."""
+    if not options.wait >= 0:  # nan, too
+        raise ConfigError(f"--wait is {options.wait:g}; it is a time in seconds, at least 0")
+    changes: dict[str, Any] = {}
+    if options.ssh is not None:
+        try:
+            changes["ssh"] = tuple(shlex.split(options.ssh)) or ("ssh",)
+        except ValueError as error:
+            raise ConfigError(f"--ssh is not a command: {error}") from error
+    if options.ssh_config is not None:
+        if options.ssh_config and not os.path.exists(options.ssh_config):
+            raise ConfigError(f"--ssh-config {options.ssh_config}: there is no such file")
+        changes["ssh_config"] = options.ssh_config and os.path.abspath(options.ssh_config)
+    return changes
+
+
+def _show(line: str) -> None:
+    print(line, flush=True)
+
+
+def _report(problems: Sequence[str]) -> int:
+    for problem in problems:
+        print(f"map-reduce: {problem}", file=sys.stderr)
+    return EXIT_FAILED if problems else 0

@@ -1,0 +1,58 @@
+"""Defines the flags of ``map-reduce up`` and ``down``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.util.arguments import StoreOnce
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.cli import up as up_commands
+else:
+    up_commands = LazyModule("map_reduce.cli.up")
+
+WAIT_S = 180.0
+
+
+def add_up_and_down(commands: Any) -> None:
+    """Add the commands that set up a cluster over ssh, and take it down."""
+    up = commands.add_parser(
+        "up",
+        help="set up a cluster over ssh, or repair, extend or upgrade it",
+        epilog="Example: map-reduce up alice@a alice@b alice@c. Hosts and flags are remembered.",
+    )
+    add = up.add_argument
+    add("names", nargs="*", metavar="HOST", help="as for ssh; HOST=ADDRESS names a node's address")
+    add("--hosts", action=StoreOnce, type=Path, metavar="FILE", help="a file with a host per line")
+    add("--requirements", action=StoreOnce, metavar="FILE", help="packages to install, as for pip")
+    add("--python", metavar="PROGRAM", help="Python on the hosts (default: found on their PATH)")
+    add("--port", type=int, help="the first of the two ports of each node (default 9000)")
+    add("--folder", help="folder on the hosts (default ~/.local/share/map-reduce)")
+    add(
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="a variable for the nodes, such as MR_SLOTS=4; can be repeated",
+    )
+    up.set_defaults(command=lambda options: up_commands.run_up(options))
+
+    down = commands.add_parser("down", help="stop the cluster that up has set up")
+    down.add_argument("names", nargs="*", metavar="HOST", help="remove only these hosts")
+    down.add_argument(
+        "--delete-data", action="store_true", help="also delete data, programs and certificates"
+    )
+    down.set_defaults(command=lambda options: up_commands.run_down(options))
+
+    for add in (up.add_argument, down.add_argument):
+        add("--ssh", metavar="COMMAND", help="command to use for ssh, such as 'ssh -J gate'")
+        add("--ssh-config", metavar="FILE", help="configuration file for ssh")
+        add(
+            "--wait",
+            type=float,
+            default=WAIT_S,
+            metavar="S",
+            help=f"seconds to wait for a healthy ring after each change (default {WAIT_S:g})",
+        )

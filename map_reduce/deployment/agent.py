@@ -1,0 +1,369 @@
+"""The program that runs on a host for as long as ``up`` or ``down`` is connected to it.
+
+Its source is sent through ssh, so it uses only the standard library. It reads requests from
+standard input: a line of JSON, followed by the bytes of any files. It answers each with one line.
+
+    FOLDER/CLUSTER/ADDRESS/     one for each node, since hosts can share a home folder
+        releases/ID/            a virtual environment
+        certs/, data/, node.log
+        node.json               the node's process, and what it was started with
+"""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import errno
+import hashlib
+import json
+import os
+import platform
+import select
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import sysconfig
+import time
+import venv
+import zipfile
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+REPLY_MARK = "map-reduce-reply:"
+"""Tells replies from what the start-up files of a shell print."""
+
+OWNER_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
+"""All processes that descend from a node inherit it."""
+
+CONNECT_S_MAX = 5.0
+START_S_MAX = 120.0
+HANDOVER_S = 10.0
+END_S_MAX = 20.0
+POLL_S = 0.05
+LOG_BYTES_MAX = 10 << 20
+
+IS_COMPILED = "from map_reduce.util.native import compiled; print(compiled is not None)"
+
+
+class StepError(Exception):
+    """A request has failed. The message says why, and what to do."""
+
+
+def describe_platform() -> tuple[str, str, tuple[int, ...]]:
+    """Return the system, the kind of processor, and the version of glibc."""
+    library, version = platform.libc_ver()
+    glibc = tuple(map(int, version.split(".")[:2])) if library == "glibc" else ()
+    return sys.platform, platform.machine(), glibc
+
+
+def digest_files(files: Mapping[str, str]) -> str:
+    return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()
+
+
+def read_certificates(folder: Path) -> dict[str, str]:
+    return {path.name: path.read_text("ascii") for path in folder.glob("*.pem")}
+
+
+def find_closed(targets: Iterable[tuple[str, int]]) -> list[tuple[str, int, str]]:
+    """Return the addresses and ports that accept no connection, each with the reason."""
+
+    def try_port(target: tuple[str, int]) -> tuple[str, int, str]:
+        address, port = target
+        try:
+            socket.create_connection((address, port), CONNECT_S_MAX).close()
+        except OSError as error:
+            return address, port, error.strerror or str(error)
+        return address, port, ""
+
+    with ThreadPoolExecutor(32) as pool:
+        return [outcome for outcome in pool.map(try_port, targets) if outcome[2]]
+
+
+def unpack_wheel(wheel: Path, prefix: Path, packages: Path) -> None:
+    """Install a wheel into the virtual environment ``prefix``, with its programs."""
+    places = {"purelib": packages, "platlib": packages, "scripts": prefix / "bin", "data": prefix}
+    with zipfile.ZipFile(wheel) as archive:
+        for entry in archive.infolist():
+            top, *below = entry.filename.split("/")
+            if entry.is_dir():
+                continue
+            if top in ("", "..") or ".." in below:
+                raise StepError(f"{wheel.name} has the path {entry.filename}; use another version")
+            target = packages / entry.filename
+            if top.endswith(".data") and len(below) > 1:
+                target = places.get(below[0], prefix / "include").joinpath(*below[1:])
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with archive.open(entry) as source, open(target, "wb") as file:
+                shutil.copyfileobj(source, file)
+            if target.parent == prefix / "bin" and target.read_bytes().startswith(b"#!python"):
+                _write_program(target, target.read_text("utf-8").partition("\n")[2])
+            elif entry.external_attr >> 16 & 0o100:
+                target.chmod(0o700)
+            if top.endswith(".dist-info") and below == ["entry_points.txt"]:
+                _write_entry_points(target, prefix / "bin")
+
+
+def _write_entry_points(listing: Path, folder: Path) -> None:
+    parser = configparser.ConfigParser(delimiters=("=",), interpolation=None, strict=False)
+    parser.optionxform = str  # type: ignore[assignment, method-assign]
+    parser.read(listing, "utf-8")
+    for name, entry in parser.items("console_scripts") if "console_scripts" in parser else ():
+        function = entry.partition("[")[0].replace(" ", "")
+        code = f"import pkgutil, sys\nsys.exit(pkgutil.resolve_name({function!r})())\n"
+        _write_program(folder / Path(name).name, code)
+
+
+def _write_program(path: Path, code: str) -> None:
+    """The second line is a command for the shell and a string for Python; unlike a first line, it
+    can have a long path with spaces."""
+    python = shlex.quote(str(path.parent / "python"))
+    path.write_text(f"#!/bin/sh\n'''exec' {python} \"$0\" \"$@\"\n' '''\n{code}", "utf-8")
+    path.chmod(0o700)
+
+
+def _read_process(pid: int | str, name: str) -> list[bytes]:
+    """Return the arguments or variables of a process; none if it has ended or is another user's."""
+    try:
+        return Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0")
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return []
+
+
+def _send_signal(pid: int, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    until_s = time.monotonic() + seconds
+    while not (is_met := condition()) and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+    return is_met
+
+
+def _last_lines(output: bytes) -> str:
+    return " / ".join(output.decode(errors="replace").strip().splitlines()[-3:])
+
+
+class HostAgent:
+    """Each public method is a request; ``inspect`` is the first."""
+
+    def __init__(self) -> None:
+        self._users_umask = os.umask(0o077)  # keys are private, but not the files that jobs save
+        self._folder = Path()
+        self._address = ""
+        self._listeners: list[socket.socket] = []
+
+    def inspect(self, folder: str, cluster_id: str, address: str) -> dict[str, Any]:
+        """Return the facts of this host. Without an address, take that which ssh has reached."""
+        if not Path("/proc/self/environ").exists():
+            raise StepError("does not run Linux; start its node with map-reduce node")
+        connection = os.environ.get("SSH_CONNECTION", "").split()
+        self._address = address or (connection[2] if len(connection) == 4 else "")
+        if not self._address:
+            raise StepError("does not tell its address; name it, as in HOST=ADDRESS")
+        base = Path.home() / os.path.expanduser(folder)
+        self._folder = base / cluster_id / self._address.replace(":", "-")
+        existing = next(path for path in (self._folder, *self._folder.parents) if path.exists())
+        node = self._running_node()
+        return {
+            "address": self._address,
+            "folder": str(self._folder),
+            "platform": describe_platform(),
+            "free_bytes": shutil.disk_usage(existing).free,
+            "releases": [
+                path.parent.name
+                for path in self._folder.glob("releases/*/complete")
+                if (path.parent / "bin" / "python").exists()
+            ],
+            "certificates": digest_files(read_certificates(self._folder / "certs")),
+            "running": node and node["setup"],
+        }
+
+    def listen(self, ports: list[int]) -> None:
+        """Listen until the node starts, so that others can try the ports."""
+        family = socket.AF_INET6 if ":" in self._address else socket.AF_INET
+        for port in ports:
+            try:
+                listener = socket.create_server((self._address, port), family=family, backlog=4096)
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    raise StepError(
+                        f"port {port} is in use; stop the program that has it, or choose other "
+                        "ports with --port"
+                    ) from error
+                raise StepError(
+                    f"cannot listen on {self._address} ({error.strerror}); name an address that "
+                    "the host has, as in HOST=ADDRESS"
+                ) from error
+            self._listeners.append(listener)
+
+    def try_ports(self, targets: list[tuple[str, int]]) -> list[tuple[str, int, str]]:
+        return find_closed(targets)
+
+    def install(self, release: str, files: dict[str, int]) -> bool:
+        """Receive wheels of these sizes, and install them; return whether the compiled part
+        works."""
+        prefix = self._folder / "releases" / release
+        shutil.rmtree(prefix, ignore_errors=True)  # of an attempt that was interrupted
+        try:
+            venv.create(prefix, symlinks=True)
+            (packages,) = prefix.glob("lib/python*/site-packages")
+            for name, size in files.items():
+                with open(prefix / name, "wb") as file:
+                    while size and (chunk := sys.stdin.buffer.read(min(size, 1 << 20))):
+                        size -= file.write(chunk)
+                unpack_wheel(prefix / name, prefix, packages)
+                (prefix / name).unlink()
+            is_compiled = self._check(prefix) or self._compile(prefix, packages)
+        except BaseException:
+            shutil.rmtree(prefix, ignore_errors=True)
+            raise
+        (prefix / "complete").touch()
+        return is_compiled
+
+    def _check(self, prefix: Path) -> bool:
+        code = f"import map_reduce.server.serve; {IS_COMPILED}"
+        done = subprocess.run(
+            [prefix / "bin" / "python", "-I", "-c", code], input=b"", capture_output=True
+        )
+        if done.returncode:
+            raise StepError(
+                f"{sys.executable} cannot run map-reduce ({_last_lines(done.stderr)}); name a "
+                "complete Python with --python"
+            )
+        return done.stdout.split()[-1:] == [b"True"]
+
+    def _compile(self, prefix: Path, packages: Path) -> bool:
+        """Build the compiled part, if its source was sent and this host has a compiler."""
+        sources, compiler = sorted(prefix.glob("native/*.c")), shutil.which("cc")
+        if not sources or compiler is None:
+            return False
+        target = packages / "map_reduce" / f"_kernel{sysconfig.get_config_var('EXT_SUFFIX')}"
+        flags = ["-shared", "-fPIC", "-O3", "-fwrapv", "-DNDEBUG", "-fvisibility=hidden"]
+        command = [compiler, *flags, f"-I{sysconfig.get_path('include')}", "-o", str(target)]
+        done = subprocess.run([*command, *sources], input=b"", capture_output=True)
+        return done.returncode == 0 and self._check(prefix)
+
+    def write_certificates(self, certificates: dict[str, str]) -> None:
+        """Replace the files of the certificates, each in one step."""
+        folder = self._folder / "certs"
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, text in certificates.items():
+            (folder / "new").write_text(text, "ascii")
+            os.replace(folder / "new", folder / name)
+
+    def start(self, setup: dict[str, Any], own: dict[str, str], seeds: list[str]) -> None:
+        """Start the node in a session of its own, and wait until it is in a ring."""
+        while self._listeners:
+            self._listeners.pop().close()
+        self._kill_processes()  # of a node that was killed
+        programs = self._folder / "releases" / setup["release"] / "bin"
+        environment = {
+            **{name: text for name, text in os.environ.items() if not name.startswith("SSH_")},
+            "PATH": f"{programs}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
+            **setup["environment"],
+            **own,
+            "MR_CERTS_FOLDER": str(self._folder / "certs"),
+            "MR_DATA_FOLDER": str(self._folder / "data"),
+            OWNER_VARIABLE: str(self._folder),
+        }
+        log = self._folder / "node.log"
+        if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
+            os.replace(log, log.with_suffix(".old.log"))
+        reading, writing = os.pipe()
+        command = [str(programs / "python"), "-m", "map_reduce", "node", "--found"]
+        command += [f"--ready-fd={writing}", *(f"--join={seed}" for seed in seeds)]
+        with open(log, "ab") as output:
+            log_start = output.tell()
+            node = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                cwd=self._folder,
+                env=environment,
+                pass_fds=[writing],
+                start_new_session=True,
+                umask=self._users_umask,
+            )
+        os.close(writing)
+        (self._folder / "node.new").write_text(json.dumps({"pid": node.pid, "setup": setup}))
+        os.replace(self._folder / "node.new", self._folder / "node.json")
+        with open(reading, "rb") as ready:
+            if select.select([ready], [], [], START_S_MAX)[0] and ready.readline():
+                return
+        _wait_until(lambda: node.poll() is not None, 5.0)  # it is still writing its reason
+        self._kill_processes()
+        reason = _last_lines(log.read_bytes()[log_start:]) or f"silent for {START_S_MAX:g} s"
+        raise StepError(f"its node does not start ({reason}); see {log} there")
+
+    def remove_other_releases(self, release: str) -> None:
+        for path in self._folder.glob("releases/*"):
+            if path.name != release:
+                shutil.rmtree(path, ignore_errors=True)  # the next upgrade tries again
+
+    def stop(self) -> None:
+        """Let the node hand over its data and end; then kill whatever is left of it."""
+        if node := self._running_node():
+            handover_s = float(node["setup"]["environment"].get("MR_HANDOVER_S_MAX", HANDOVER_S))
+            _send_signal(node["pid"], signal.SIGTERM)
+            _wait_until(lambda: not self._is_own(node["pid"]), 2 * handover_s + END_S_MAX)
+        self._kill_processes()
+        (self._folder / "node.json").unlink(missing_ok=True)
+
+    def delete(self) -> None:
+        """Delete all that this node has on the host."""
+        if self._folder.exists():
+            shutil.rmtree(self._folder)
+        with contextlib.suppress(OSError):  # other nodes share the folder
+            self._folder.parent.rmdir()
+
+    def _running_node(self) -> dict[str, Any] | None:
+        try:
+            node: dict[str, Any] = json.loads((self._folder / "node.json").read_text())
+        except (FileNotFoundError, ValueError):  # a power cut can leave it empty
+            return None
+        return node if self._is_own(node["pid"]) else None
+
+    def _is_own(self, pid: int | str) -> bool:
+        return os.fsencode(f"{OWNER_VARIABLE}={self._folder}") in _read_process(pid, "environ")
+
+    def _kill_processes(self) -> None:
+        def kill() -> bool:
+            found = [pid for pid in os.listdir("/proc") if pid.isdigit() and self._is_own(pid)]
+            for pid in found:
+                _send_signal(int(pid), signal.SIGKILL)
+            return not found
+
+        if not _wait_until(kill, END_S_MAX):
+            raise StepError("processes of its node do not end; check its disks, or restart it")
+
+
+def _reply(**fields: Any) -> None:
+    print(f"\n{REPLY_MARK}{json.dumps(fields)}", flush=True)
+
+
+def answer_requests() -> None:
+    """Answer until standard input ends."""
+    agent = HostAgent()
+    for line in sys.stdin.buffer:
+        request, arguments = json.loads(line)
+        try:
+            _reply(result=getattr(agent, request)(**arguments))
+        except (StepError, OSError) as error:
+            cure = (
+                "; correct that, or choose another --folder" if isinstance(error, OSError) else ""
+            )
+            _reply(error=f"{error}{cure}")
+            if "files" in arguments:  # the rest of their bytes would be read as requests
+                return
+
+
+if __name__ == "__main__":
+    answer_requests()
