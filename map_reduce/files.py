@@ -297,7 +297,7 @@ class Excel(Files[int, dict[str, Any]]):
         header: names for the columns, if the sheet has no row of names.
         skip_lines: number of rows above the names; by default titles are recognised.
 
-    It needs ``pip install 'map-reduce[excel]'``. Cells keep their types, empty ones are ``None``,
+    It needs ``pip install openpyxl``. Cells keep their types, empty ones are ``None``,
     and formulas give their saved values.
     """
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from map_reduce.deployment.agent import find_closed
 from map_reduce.deployment.fleet import Fleet
 from map_reduce.deployment.membership import accept_nodes, await_health, use_cluster
 from map_reduce.deployment.state import STATE_NAME, Deployment, deployment_folder, save_deployment
@@ -76,8 +77,10 @@ def _remove_hosts(
         in_use = read_cluster_file(cluster_file_path())
         if in_use is not None and in_use.cluster_id == deployment.cluster_id:
             use_cluster(deployment, Path(in_use.certs_folder))
-        if deployment.is_up:
-            staying = [host for host in rest if host.name not in fleet.hosts]
+        closed = {
+            address for address, *_ in find_closed((h.address, deployment.port) for h in rest)
+        }
+        if staying := [h for h in rest if h.name not in fleet.hosts and h.address not in closed]:
             if problems := await_health(deployment, staying, wait_s, complete=name in fleet.facts):
                 return problems
             accept_nodes(deployment, staying[0])

@@ -94,6 +94,9 @@ class Fleet:
         )
 
     def fail(self, name: str, error: HostError) -> None:
+        """Leave out a host, and say why."""
+        if isinstance(error, HostUnreachableError) and self.hosts[name] in self._deployment.hosts:
+            error = HostUnreachableError(f"{error}; if it is gone, run map-reduce down {name}")
         self.failures[name] = error
         self.say(name, f"FAILED: {error}")
 

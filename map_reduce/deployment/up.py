@@ -168,7 +168,7 @@ class Rollout:
             if not fleet.request(name, "install", release.wheels, release=release.name):
                 fleet.say(
                     name,
-                    "has no compiled part, so jobs are slower there; for that, run up from a clone, "
+                    "has no compiled part, so jobs are slower there; run up from a clone, "
                     "and give the host a C compiler and Python's headers",
                 )
         if plan.copy_certificates:
@@ -187,8 +187,8 @@ class Rollout:
         lost = filter(fleet.is_lost, list(fleet.failures)) if added else ()
         replaced = planning.choose_replaced(lost, named, added)
         for name in replaced:
-            del fleet.failures[name]
             fleet.say(name, "is lost, and a new host has replaced it")
+            del fleet.failures[name], fleet.hosts[name]
         self._remember({host.name for host in self._deployment.hosts} - {*replaced})
         return replaced
 

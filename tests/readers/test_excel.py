@@ -129,6 +129,6 @@ def test_advice(path, monkeypatch):
     with pytest.raises(InputUnreadableError, match=r"pass Excel\(…\)"):
         records(Csv(path), path.parent)
     monkeypatch.setitem(sys.modules, "openpyxl", None)
-    with pytest.raises(InputUnreadableError, match=r"map-reduce\[excel\]") as raised:
+    with pytest.raises(InputUnreadableError, match=r"pip install openpyxl") as raised:
         read(path)
     assert is_missing_package(raised.value)
