@@ -145,7 +145,7 @@ def _pack_distribution(distribution: Distribution, wheel: Path) -> Path:
     files = {
         str(path): Path(str(path.locate()))
         for path in distribution.files or ()
-        if path.parts[0] != ".." and path.suffix != ".pyc" and path.name != "RECORD"
+        if path.parts[0] != ".." and path.suffix != ".pyc"
     }
     return _write_wheel(wheel, files, {})
 

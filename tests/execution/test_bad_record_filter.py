@@ -355,4 +355,4 @@ def test_a_file_is_not_skipped_if_its_package_is_missing(
     outcome, _ = attempt(WholeWork(file_split(path)), functions, tmp_path / "o", skipping=ANY)
     assert isinstance(outcome, Failed)
     assert (outcome.is_local, outcome.doubtful) == (True, ())
-    assert "lz4" in outcome.failure.message
+    assert "pip install lz4" in outcome.failure.message

@@ -55,7 +55,7 @@ def test_a_file_is_not_left_out_because_its_package_is_missing(server, tmp_path,
     os.write(writing, b"\x04\x22\x4d\x18" + bytes(20))
     os.close(writing)
     files = [tmp_path / "a.txt", Path(f"/dev/fd/{reading}")]
-    with open(reading), pytest.raises(InputError, match=r"lz4"):
+    with open(reading), pytest.raises(InputError, match="pip install lz4"):
         server.startup(files, lambda n, line: [], reducers.sum, options=SKIP).result(60)
 
 
