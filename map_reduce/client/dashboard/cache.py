@@ -59,6 +59,13 @@ class DataSource(Protocol):
             MapReduceError: the question cannot be answered; the error says why.
         """
 
+    def cancel(self, job_id: str) -> None:
+        """Cancel a job, without waiting for its end.
+
+        Raises:
+            MapReduceError: the job cannot be cancelled; the error says why.
+        """
+
 
 class CachedResponse(NamedTuple):
     """An answer as it is sent: JSON packed by gzip, and a tag that identifies it."""
@@ -67,6 +74,8 @@ class CachedResponse(NamedTuple):
     tag: str
     is_final: bool = False
     """Whether the source was asked after the server began to close."""
+    fetched_s: float | None = None
+    """When its values were fetched, in monotonic seconds. None if it has no values."""
 
 
 class _CacheEntry:
@@ -74,7 +83,7 @@ class _CacheEntry:
         self.refresh_lock = threading.Lock()
         self.response: CachedResponse | None = None
         self.values: Any = None  # the last ones without a problem
-        self.values_at_s: float | None = None
+        self.fetched_s: float | None = None
         self.expires_s = 0.0
         self.requested_s = -OPEN_S
         self.final_sent = threading.Event()
@@ -102,8 +111,7 @@ class ResponseCache:
         self._is_closing = False
 
     def get(self, question: str) -> CachedResponse:
-        """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values,
-        and their time in seconds since 1970 as ``stale_since_s``.
+        """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values.
 
         Raises:
             KeyError: there is no such question.
@@ -125,6 +133,10 @@ class ResponseCache:
         return entry.response or _encode_response(
             None, "the cluster has not answered yet; this page asks again", False
         )
+
+    def age_s(self, response: CachedResponse) -> float:
+        """Return how old the values of a response are."""
+        return 0.0 if response.fetched_s is None else self._now_s() - response.fetched_s
 
     def mark_sent(self, question: str, response: CachedResponse) -> None:
         """Note that a page has received this response."""
@@ -156,7 +168,7 @@ class ResponseCache:
         before_s, problem, gone = self._cpu_s(), "", False
         try:
             entry.values = self._source.answer(question)
-            entry.values_at_s = time.time()
+            entry.fetched_s = self._now_s()
         except KeyError:
             with self._lock:
                 self._entries.pop(question, None)
@@ -166,19 +178,15 @@ class ResponseCache:
         except Exception as error:  # a defect in this library: the page reports it and continues
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
-        response = _encode_response(entry.values, problem, gone, entry.values_at_s)
-        entry.response = response._replace(is_final=is_final)
+        entry.response = _encode_response(entry.values, problem, gone)._replace(
+            is_final=is_final, fetched_s=entry.fetched_s
+        )
         rest_s = (self._cpu_s() - before_s) / SHARE_MAX
         entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, rest_s))
 
 
-def _encode_response(
-    values: Any, problem: str, gone: bool, values_at_s: float | None = None
-) -> CachedResponse:
+def _encode_response(values: Any, problem: str, gone: bool) -> CachedResponse:
     """Encode an answer. ``gone``: repeating the question would be useless."""
-    answer = {"values": values, "problem": problem, "gone": gone}
-    if problem and values_at_s is not None:
-        answer["stale_since_s"] = values_at_s
-    text = json.dumps(answer, separators=(",", ":"))
+    text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
     data = text.encode("ascii")
     return CachedResponse(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])

@@ -59,6 +59,8 @@ def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
             job = replace(
                 job,
                 name=ended.name,
+                owner=ended.owner,
+                title=ended.title,
                 phase=ended.phase,
                 time_s=ended.time_s,
                 ended_at_s=ended.ended_at_s,
@@ -81,6 +83,8 @@ def _to_job_info(line: PastJobLine) -> JobInfo:
         ended_at_s=line.ended_at_s,
         kept=False,
         stages=list_stages(line.progress),
+        owner=line.owner,
+        title=line.title,
     )
 
 
@@ -144,7 +148,8 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
 def _cells(job: JobInfo) -> dict[str, str]:
     return {
         "job": short_id(job.id),
-        "name": printable(job.name),
+        "name": printable(job.title or job.name),
+        "owner": printable(job.owner),
         "state": format_phase(job.phase),
         "ended": "" if job.ended_at_s is None else format_timestamp(job.ended_at_s),
         "took": format_duration(job.time_s) if job.time_s else "",
