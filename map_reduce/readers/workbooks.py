@@ -64,7 +64,7 @@ class Sheet:
             import openpyxl
         except ImportError as error:
             raise InputUnreadableError(
-                f"to read Excel files, run pip install 'map-reduce[excel]' on every node ({error})"
+                f"to read Excel files, run pip install openpyxl on every node ({error})"
             ) from error
         source = io.BytesIO(self._data)
         return openpyxl.load_workbook(source, read_only=True, data_only=data_only, keep_links=False)
