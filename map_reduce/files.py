@@ -85,6 +85,7 @@ class Files(Generic[_Key, _Record]):
     errors: str = "strict"
     storage_options: Mapping[str, Any] | None = field(default=None, repr=False, hash=False)
     members: str | None = field(default=None, repr=False)
+    _found_format = ""  # set where the library has chosen this class
 
     def __init__(
         self: Files[int, str],

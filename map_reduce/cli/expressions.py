@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import ast
 import builtins
+import copy
 import importlib
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError, did_you_mean, shown
+from map_reduce.util.column_names import find_name
 from map_reduce.util.written_numbers import NULL_TEXTS, UNKNOWN, DecimalMarkError, parse_number
 
 MODULES = (
@@ -38,6 +41,7 @@ RECORD_NAMES = {
 MISSING = NULL_TEXTS | {"-"}
 """What tables and logs have in place of a number."""
 
+_CONVERSIONS = ("num", "_num_or_text")
 _SUBMODULES = {"urllib": ("parse", "request")}
 _LAMBDA = re.compile(r"\s*lambda[\s:*]")
 _AWK_SYNTAX = (
@@ -56,6 +60,8 @@ class Notation(NamedTuple):
 
     separator: str | None = None
     decimal: str | None = None
+    recognised: str = UNKNOWN
+    """The decimal mark that a sample of the files shows."""
 
     def to_number(self, value: Any) -> Any:
         """Return the number in a text, and other values as they are. A missing one is NaN."""
@@ -71,7 +77,7 @@ class Notation(NamedTuple):
         if value.strip() in MISSING:
             return math.nan
         try:
-            return parse_number(value, self.decimal or UNKNOWN)
+            return parse_number(value, self.decimal or self.recognised)
         except DecimalMarkError:
             raise ValueError(
                 f"the value of {shown(value)} depends on the decimal mark; say which one all "
@@ -93,7 +99,7 @@ class Inline:
     def __init__(self, text: str, flag: str, parameters: tuple[str, ...], notation: Notation):
         self._arguments = (text, flag, parameters, notation)
         self.__name__ = self.__qualname__ = text
-        whole = self.tree = _parse(text, flag)
+        whole = self.tree = self._converted = _parse(text, flag)
         self.names = _free_names(whole)
         self.parameters = given = parameters
         if isinstance(whole, ast.Lambda):
@@ -104,7 +110,8 @@ class Inline:
             source = f"lambda {', '.join(parameters)}: ({ast.unparse(whole)})"
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
-            body = ast.unparse(_FieldsAsNumbers().visit(_parse(text, flag)))
+            self._converted = _FieldsAsNumbers().visit(_parse(text, flag))
+            body = ast.unparse(_NamesInAnySpelling().visit(copy.deepcopy(self._converted)))
             values = ", ".join(RECORD_NAMES[name] for name in given)
             source = f"lambda _record: (lambda {', '.join(given)}: ({body}))({values})"
         scope = {**_HELPERS, "_separator": notation.separator, **_import_modules(self.names)}
@@ -135,12 +142,34 @@ class Inline:
 
     def name_results(self) -> tuple[str, ...]:
         """Return a name for each cell of its result, such as ``city`` for ``row["city"]``."""
-        tree = self.tree
-        if isinstance(tree, ast.ListComp | ast.GeneratorExp):
-            tree = tree.elt
-        elif isinstance(tree, ast.List) and tree.elts:
-            tree = tree.elts[0]
-        return _name_cells(tree)
+        return _name_cells(self._result)
+
+    def list_numbers(self, *, with_value: bool) -> list[int | str]:
+        """Return the names and numbers of the fields that it reads as numbers.
+
+        Args:
+            with_value: whether the last cell of its result becomes a number, too.
+        """
+        parts = [
+            node.args[0]
+            for node in ast.walk(self._converted)
+            if isinstance(node, ast.Call) and node.args and ast.unparse(node.func) in _CONVERSIONS
+        ]
+        if with_value:
+            result = self._result
+            parts += result.elts[-1:] if isinstance(result, ast.Tuple) else [result]
+        records = ("f", "row", *self.parameters[-1:])
+        found = (_subscript_of(one, name) for one in _list_values(parts) for name in records)
+        return [field for field in found if field and type(field) in (int, str)]
+
+    @property
+    def _result(self) -> ast.expr:
+        """The syntax of its result, or of the first one in a list."""
+        if isinstance(self.tree, ast.ListComp | ast.GeneratorExp):
+            return self.tree.elt
+        return (
+            self.tree.elts[0] if isinstance(self.tree, ast.List) and self.tree.elts else self.tree
+        )
 
 
 def is_lambda(text: str) -> bool:
@@ -198,7 +227,12 @@ def _as_row(record: Any) -> Any:
     return record
 
 
+def _spelled(row: Any, name: str) -> str:
+    return name if not isinstance(row, dict) or name in row else find_name(name, row) or name
+
+
 _HELPERS = {
+    "_spelled": _spelled,
     "_split": _split,
     "_as_line": _as_line,
     "_as_row": _as_row,
@@ -235,6 +269,50 @@ class _FieldsAsNumbers(ast.NodeTransformer):
         return node
 
 
+class _NamesInAnySpelling(ast.NodeTransformer):
+    """Lets ``row["city"]``, ``row.get("city")`` and ``"city" in row`` find ``City``."""
+
+    def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
+        self.generic_visit(node)
+        node.slice = _in_spelling_of(node.value, node.slice)
+        return node
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        self.generic_visit(node)
+        if isinstance(node.func, ast.Attribute) and node.func.attr == "get" and node.args:
+            node.args[0] = _in_spelling_of(node.func.value, node.args[0])
+        return node
+
+    def visit_Compare(self, node: ast.Compare) -> ast.AST:
+        self.generic_visit(node)
+        if isinstance(node.ops[0], ast.In | ast.NotIn):
+            node.left = _in_spelling_of(node.comparators[0], node.left)
+        return node
+
+
+def _in_spelling_of(row: ast.expr, name: ast.expr) -> ast.expr:
+    is_name = isinstance(name, ast.Constant) and isinstance(name.value, str)
+    if is_name and ast.unparse(row) == "row":
+        return ast.Call(ast.Name("_spelled", ast.Load()), [row, name], [])
+    return name
+
+
+def _list_values(nodes: Iterable[ast.expr]) -> Iterator[ast.expr]:
+    """Yield the parts whose text expressions can give, such as ``a`` of ``a.strip() or 0``."""
+    for node in nodes:
+        if isinstance(node, ast.IfExp):
+            yield from _list_values((node.body, node.orelse))
+        elif isinstance(node, ast.BoolOp):
+            yield from _list_values(node.values)
+        elif isinstance(node, ast.Call) and isinstance(method := node.func, ast.Attribute):
+            if method.attr == "get" and node.args:
+                yield ast.Subscript(method.value, node.args[0], ast.Load())
+            elif method.attr.endswith("strip"):
+                yield from _list_values((method.value,))
+        else:
+            yield node
+
+
 def _is_number(node: ast.expr) -> bool:
     """Return whether the syntax shows that this is a number, or a collection of numbers."""
     if isinstance(node, ast.Constant):
@@ -268,7 +346,8 @@ def _converted(node: ast.expr, function: str) -> ast.expr:
 def _subscript_of(node: ast.AST, name: str) -> Any:
     """Return the constant in ``name[constant]``; None for other syntax."""
     if isinstance(node, ast.Subscript) and ast.unparse(node.value) == name:
-        return node.slice.value if isinstance(node.slice, ast.Constant) else None
+        with suppress(ValueError, TypeError):  # it is no constant
+            return ast.literal_eval(node.slice)
     return None
 
 

@@ -107,6 +107,23 @@ class Query:
         return [name for part in self._record_functions for name in maps.column_names(part)]
 
     @property
+    def number_fields(self) -> list[maps.Fields]:
+        """The fields that become numbers where a pipeline does not recognise their decimal mark."""
+        gives_value = self._map if self._gives_items else self._value
+        is_converted = self._has_numbers_as_values
+        columns = [
+            column
+            for function in self._record_functions
+            if isinstance(function, Inline)
+            for column in function.list_numbers(with_value=is_converted and function is gives_value)
+        ]
+        has_key_function = not isinstance(self._key, maps.Fields | None)
+        if has_key_function and is_converted and isinstance(self._value, maps.Fields):
+            columns += self._value.fields
+        separator = self._notation.separator
+        return [maps.fields(column, separator, number=column) for column in dict.fromkeys(columns)]
+
+    @property
     def splits_lines(self) -> bool:
         """Whether a function takes fields by their numbers."""
         return any(
@@ -156,6 +173,11 @@ class Query:
     def _gives_items(self) -> bool:
         """Whether ``--map`` is an expression of the record, and not ``map(key, record)``."""
         return isinstance(self._map, Inline) and len(self._map.parameters) < 2
+
+    @property
+    def _has_numbers_as_values(self) -> bool:
+        ranks_values = self._reduce is None and self._options.top is not None
+        return ranks_values or self._choose_conversion() is not None
 
     @property
     def _has_groups(self) -> bool:
@@ -208,6 +230,8 @@ class Query:
         if isinstance(key, maps.Fields) and isinstance(value, maps.Fields):
             columns = key.fields[0] if key.is_single else key.fields
             return records.flat_map(self._pick(columns, value.fields[0]))
+        if isinstance(value, maps.Fields) and value.is_number and not value.decimal:
+            value = value.with_decimal(self._notation.recognised)
         return records.flat_map(steps.KeyAndValue(_half(key, 0), value and _half(value, 1)))
 
     def _load_columns(self, text: str | None, flag: str) -> Function | None:
@@ -228,7 +252,7 @@ class Query:
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
-        if self._choose_conversion() or (self._reduce is None and self._options.top is not None):
+        if self._has_numbers_as_values:
             return maps.fields(
                 key, self._notation.separator, number=value, decimal=self._notation.decimal
             )

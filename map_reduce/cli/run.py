@@ -22,7 +22,7 @@ from map_reduce.cli.output import (
     write_summary,
 )
 from map_reduce.cli.query import Query
-from map_reduce.cli.run_input import choose_input, load_query
+from map_reduce.cli.run_input import choose_input, load_query, with_decimal_mark
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
@@ -97,7 +97,10 @@ def run_job(options: argparse.Namespace) -> int:
         if query.is_plain_job:
             job = _start_job(server, files, query, options, job_options)
             return _follow(server, job, query, printer, options)
-        results = query.apply(server.read(files, options=job_options), limits)
+        from map_reduce.pipeline.sources import ReadOnce  # late: plain jobs need no pipelines
+
+        query = with_decimal_mark(server._access, options, query, files)
+        results = query.apply(server.read(ReadOnce(files), options=job_options), limits)
         if _is_preview(options, query):
             return _preview(results, printer, options)
         return _follow(server, _start_pipeline(results, query, options), query, printer, options)

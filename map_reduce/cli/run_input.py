@@ -1,4 +1,4 @@
-"""Decides whether ``map-reduce run`` reads lines or rows, and what ``--separator`` separates."""
+"""Decides whether ``map-reduce run`` reads lines or rows, and how their fields are written."""
 
 from __future__ import annotations
 
@@ -7,19 +7,39 @@ from typing import Any
 
 from map_reduce.cli.expressions import Notation
 from map_reduce.cli.query import Query
+from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.flags import INPUT_FLAGS, files_from_flags
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.client.user_warnings import no_warnings
 from map_reduce.errors import ConfigError
 from map_reduce.files import INPUT_FORMATS
 from map_reduce.readers.table_kinds import format_of_name
+from map_reduce.session.cluster import Session
+from map_reduce.util.written_numbers import UNKNOWN
 
 
-def load_query(options: argparse.Namespace) -> Query:
+def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
     """Return the query of the flags, with ``--separator`` between the fields of lines."""
     has_lines = options.input_format in (None, "lines") and options.separator is not None
     separator = options.separator.replace("\\t", "\t") if has_lines else None
     if options.decimal not in (None, ".", ","):
         raise ConfigError(f"--decimal is {options.decimal!r}; it can be . or ,")
-    return Query(options, Notation(separator, options.decimal))
+    return Query(options, Notation(separator, options.decimal, recognised))
+
+
+def with_decimal_mark(
+    access: Session, options: argparse.Namespace, query: Query, files: Any
+) -> Query:
+    """Return the query with the decimal mark that a sample shows for the fields of expressions."""
+    if options.decimal or not (columns := query.number_fields):
+        return query
+    from map_reduce.client.inputs.recognition import recognise_mark  # late: few jobs need it
+
+    with no_warnings():  # the job lists the files again
+        described = describe_input(files, skip_unreadable=options.on_bad_record != "fail")
+        assert isinstance(described, FileInput)
+        mark = recognise_mark(access, described, columns)
+    return load_query(options, mark) if mark else query
 
 
 def choose_input(options: argparse.Namespace, query: Query) -> Any:

@@ -6,6 +6,7 @@ import math
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence, Sized
+from dataclasses import dataclass
 from itertools import accumulate, chain
 from typing import Any
 
@@ -27,6 +28,13 @@ ITEM_BYTES = 100
 NAME_CHARACTERS_MAX = 60
 
 
+@dataclass(frozen=True)
+class ReadOnce:
+    """Files for a pipeline that runs only once, so that a preview need not store a whole pipe."""
+
+    files: Files
+
+
 class PipelineSource:
     """One input of a pipeline.
 
@@ -38,6 +46,8 @@ class PipelineSource:
     """
 
     def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
+        self._is_read_once = isinstance(data, ReadOnce)
+        data = data.files if self._is_read_once else data
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
         self._data = data
         self._store = store
@@ -87,6 +97,8 @@ class PipelineSource:
 
     def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
         """Return an input of which only the beginning may be read. An iterator stays one."""
+        if self._is_read_once:
+            return describe_input(self._data, skip_unreadable)
         if self._rest is None:
             return self.describe(skip_unreadable, {})
         self._check_not_lost()

@@ -30,9 +30,12 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.file_listing import encode_storage_options, list_files
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs.notices import KINDS_WITH_PARTS
 from map_reduce.client.user_warnings import warn
 from map_reduce.errors import (
     InputEncodingError,
@@ -82,8 +85,13 @@ def recognise_inputs(
 ) -> tuple[list[AnyInput], Any]:
     """Return described inputs and their map function, with what samples of the files show
     (``recognition.py``). The user is told of it through ``access``."""
-    has_csv = any(isinstance(one, FileInput) and one.format.rows.kind == "csv" for one in sources)
-    if not (has_csv or (type(function) is Fields and function.is_number)):
+    has_findings = any(
+        one.format.rows.kind == "csv"
+        or (one.found_format and one.format.rows.kind not in KINDS_WITH_PARTS)
+        for one in sources
+        if isinstance(one, FileInput)
+    )
+    if not (has_findings or (type(function) is Fields and function.is_number)):
         return [*sources], function
     from map_reduce.client.inputs.recognition import recognise  # late: few jobs need it
 
@@ -112,13 +120,14 @@ def describe_input(
         _check_encoding(data.encoding, data.errors)
         rows = Rows(**data._rows(), members=data.members or "")
         text_format = TextFormat(data.encoding, data.errors, rows=rows)
-        return list_files(
+        listed = list_files(
             data.paths,
             text_format,
             skip_unreadable,
             names,
             encode_storage_options(data.storage_options),
         )
+        return replace(listed, found_format=data._found_format)
     if isinstance(data, os.PathLike):
         return list_files((data,), TextFormat(), skip_unreadable, names)
     if isinstance(data, str):

@@ -345,7 +345,7 @@ def read_file_blocks(
                 texts = read_text_streams(whole, block_bytes)
             for text in texts:
                 try:
-                    yield from _to_blocks((text,))
+                    yield from to_blocks((text,))
                 except InputError as error:
                     is_whole = text.path == files.name_of(path)
                     if not files.skip_unreadable or is_whole or is_missing_package(error):
@@ -359,10 +359,11 @@ def read_file_blocks(
 
 def read_split_blocks(split: FileText, block_bytes: int) -> Generator[TextBlock, None, None]:
     """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
-    return _to_blocks(read_text_streams(split, block_bytes))
+    return to_blocks(read_text_streams(split, block_bytes))
 
 
-def _to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
+def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
+    """Yield the texts in blocks of whole records."""
     for path, format, start, number, pieces, packed in texts:
         lines = Lines(path, format, start, packed=packed)
         kind = get_record_kind(format)

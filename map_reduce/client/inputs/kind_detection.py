@@ -49,7 +49,9 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
         arguments |= {"errors": files.errors, "members": files.members}
         if files.encoding != Files.encoding:  # otherwise that of CSV is recognised
             arguments["encoding"] = files.encoding
-    return INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
+    table = INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
+    object.__setattr__(table, "_found_format", format)
+    return table
 
 
 def _as_files(data: Any) -> Files | None:

@@ -52,6 +52,8 @@ class FileInput(msgspec.Struct, frozen=True):
     """The size of the files on disk when they were listed."""
     versions: Mapping[str, bytes] = MappingProxyType({})
     """For addresses whose stores tell reliably when a file changes: a digest that changes then."""
+    found_format: str = ""
+    """The name in ``INPUT_FORMATS`` that was recognised, if the user has given only paths."""
 
     def name_of(self, path: str) -> str:
         """Return the name of a file for people, without the secrets of its address."""

@@ -4,23 +4,50 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.files import INPUT_FORMATS
 from map_reduce.messages import TextFormat
-from map_reduce.session.cluster import Session
+
+if TYPE_CHECKING:
+    from map_reduce.session.cluster import Session
+
+KINDS_WITH_PARTS = ("array", "workbook")
+"""The kinds of records about which ``part_notices.py`` tells."""
+
+_FORMAT_NAMES = {
+    "csv": "CSV",
+    "jsonl": "JSON lines",
+    "json": "a JSON array",
+    "excel": "Excel",
+    "parquet": "Parquet",
+}
 
 
-def tell_recognised(access: Session, path: str, findings: Iterable[str]) -> None:
-    """Print one line on standard error, unless the session is quiet or has printed it already.
+def tell_recognised(
+    access: Session, path: str, findings: Iterable[str], *, has_others: bool = False
+) -> None:
+    """Print one line on standard error, with what the session has not told yet, unless it is quiet.
 
     Args:
         path: the name of the file, without secrets.
         findings: each with the argument that overrides it, as in ``"cp1252 (encoding=)"``.
+        has_others: whether some findings are about other files.
     """
-    text = "; ".join(findings)
-    line = f"map-reduce: recognised in {path}: {text}"
-    if text and not access.is_quiet and line not in access.notices and sys.stderr is not None:
-        access.notices.add(line)
-        print(line, file=sys.stderr)
+    new = [text for text in findings if f"{path}: {text}" not in access.notices]
+    if new and not access.is_quiet and sys.stderr is not None:
+        access.notices.update(f"{path}: {text}" for text in new)
+        place = f"{path} and other files" if has_others else path
+        print(f"map-reduce: recognised in {place}: {'; '.join(new)}", file=sys.stderr)
+
+
+def describe_format(files: FileInput) -> list[str]:
+    """Return the finding about the kind of table, if the user has not named that."""
+    if not files.found_format:
+        return []
+    reader = INPUT_FORMATS[files.found_format].__name__
+    return [f"{_FORMAT_NAMES[files.found_format]} ({reader}(…), --input-format)"]
 
 
 def describe_guesses(format: TextFormat) -> list[str]:
@@ -30,5 +57,5 @@ def describe_guesses(format: TextFormat) -> list[str]:
         what = "1 line" if lines == 1 else f"{lines} lines"
         findings.append(f"{what} above the names (skip_lines=, --skip-lines)")
     if format.rows.guesses_encoding and format.encoding == "cp1252":
-        findings.append("the encoding cp1252 (encoding=, --encoding)")
+        findings.append("the encoding cp1252, for Western Europe (encoding=, --encoding)")
     return findings

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 
 from map_reduce.client.inputs.file_splits import open_input
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.notices import tell_recognised
+from map_reduce.client.inputs.notices import describe_format, tell_recognised
 from map_reduce.errors import InputError
 from map_reduce.readers.record_kind import ConvertedText
 from map_reduce.readers.split_reader import read_text_streams
@@ -22,6 +22,9 @@ def tell_chosen_part(access: Session, files: FileInput) -> None:
             pass
         with closing(read_text_streams(whole)) as texts:
             text = next(texts, None)
-            if text is not None and isinstance(text.pieces, ConvertedText):
-                next(iter(text.pieces), None)
-                tell_recognised(access, text.path, text.pieces.findings)
+            if text is not None:
+                findings = describe_format(files)
+                if isinstance(text.pieces, ConvertedText):
+                    next(iter(text.pieces), None)
+                    findings += text.pieces.findings
+                tell_recognised(access, text.path, findings)

@@ -13,14 +13,16 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.file_splits import TextBlock, read_split_blocks
+from map_reduce.client.inputs.file_splits import TextBlock, to_blocks
 from map_reduce.client.inputs.growing_files import snapshot_file
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
-from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
+from map_reduce.client.inputs.notices import describe_format, describe_guesses, tell_recognised
 from map_reduce.errors import InputError
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
 from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.readers.storage.local import open_file
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
@@ -45,6 +47,8 @@ class _FileSample(NamedTuple):
     name: str
     format: TextFormat
     records: list[Any]
+    findings: list[str]
+    """What its reader has recognised."""
 
 
 def recognise(
@@ -60,10 +64,7 @@ def recognise(
         and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else _NAMED_KINDS)
         for sample in _sample_files(source, with_records=needs_mark)
     ]
-    findings: dict[str, str] = {}  # each with the first file that has it
-    for sample in samples:
-        for text in (*describe_guesses(sample.format), *_describe_spellings(sample, fields)):
-            findings.setdefault(text, sample.name)
+    findings = _describe(sources, samples, [fields] if fields else [])
     if differing := _find_other_spelling(samples):
         sources = [_with_any_spelling(source) for source in sources]
         if fields is None:
@@ -71,10 +72,41 @@ def recognise(
     if fields is not None and needs_mark:
         mark = _find_given_mark(sources) or _choose_mark(samples, fields, findings)
         function = fields.with_decimal(mark) if mark else fields
+    _tell(access, findings)
+    return [*sources], function
+
+
+def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields]) -> str:
+    """Return one decimal mark for the values of several functions, and tell the user."""
+    if files.format.rows.kind not in _SAMPLED_KINDS:
+        return UNKNOWN
+    samples = [*_sample_files(files, with_records=True)]
+    findings = _describe([files], samples, columns)
+    marks = {_choose_mark(samples, fields, findings) for fields in columns} - {UNKNOWN}
+    _tell(access, findings)
+    return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+
+
+def _describe(
+    sources: Sequence[AnyInput], samples: list[_FileSample], columns: Sequence[Fields]
+) -> dict[str, str]:
+    """Return the findings, each with the first file that has it."""
+    findings = {
+        text: source.name_of(source.paths[0])
+        for source in sources
+        if isinstance(source, FileInput) and source.paths
+        for text in describe_format(source)
+    }
+    for sample in samples:
+        for text in (*sample.findings, *_describe_spellings(sample, columns)):
+            findings.setdefault(text, sample.name)
+    return findings
+
+
+def _tell(access: Session | None, findings: dict[str, str]) -> None:
     if access is not None and findings:
         first, *others = dict.fromkeys(findings.values())
-        tell_recognised(access, f"{first} and other files" if others else first, findings)
-    return [*sources], function
+        tell_recognised(access, first, findings, has_others=bool(others))
 
 
 def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
@@ -90,10 +122,14 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
     if (whole := files.stored.get(path)) is None:
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
-    with closing(read_split_blocks(whole, PLACE_BYTES)) as blocks:
-        first = next(blocks, None)
-    if first is None:
-        return
+    with closing(read_text_streams(whole, PLACE_BYTES)) as texts:
+        begun = ((text, block) for text in texts for block in to_blocks((text,)))
+        if (beginning := next(begun, None)) is None:
+            return
+    text, first = beginning
+    findings = describe_guesses(first.format)
+    if isinstance(text.pieces, ConvertedText):
+        findings += text.pieces.findings
     pieces = [first] if places else []
     ends, after = line_ends(first.format), first.start + len(first.data)
     is_converted = first.packed or first.format.rows.kind == "items"
@@ -105,7 +141,7 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 pieces.append(replace(first, data=data[ends.first(data) : end]))
     records = [record for piece in pieces for record in _read_records(piece)]
-    yield _FileSample(first.path, first.format, records)
+    yield _FileSample(first.path, first.format, records, findings)
 
 
 def _read_records(block: TextBlock) -> list[Any]:
@@ -115,8 +151,8 @@ def _read_records(block: TextBlock) -> list[Any]:
         return []
 
 
-def _describe_spellings(sample: _FileSample, fields: Fields | None) -> Iterator[str]:
-    for name in fields.all if fields else ():
+def _describe_spellings(sample: _FileSample, columns: Sequence[Fields]) -> Iterator[str]:
+    for name in (name for fields in columns for name in fields.all):
         if (found := find_name(name, sample.format.rows.columns)) not in (None, name):
             yield f"{found!r} as {name!r} (header=, --header)"
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.item_splits import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
+from map_reduce.client.inputs.notices import KINDS_WITH_PARTS, describe_guesses, tell_recognised
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -123,7 +123,7 @@ class InputSplitter:
         if not isinstance(source, FileInput):
             return source
         _check_table_rows(source)
-        if source.format.rows.kind in ("array", "workbook"):
+        if source.format.rows.kind in KINDS_WITH_PARTS:
             part_notices.tell_chosen_part(self._access, source)
         if not source.pipes:
             return source
