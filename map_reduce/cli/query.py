@@ -60,6 +60,8 @@ class Query:
         self._reducers: Mapping[str, Any] = getattr(self._reduce, "parts", {"": self._reduce})
         if isinstance(self._map, maps.Fields):
             notation = notation._replace(separator=self._map.separator)
+            if self._map.is_number and not self._map.decimal:
+                self._map = self._map.with_decimal(notation.recognised)
         self._notation = notation
         self._filters = [
             load_record_function(text, "where", notation) for text in options.where or ()
@@ -108,18 +110,20 @@ class Query:
 
     @property
     def number_fields(self) -> list[maps.Fields]:
-        """The fields that become numbers where a pipeline does not recognise their decimal mark."""
+        """The fields that become numbers, each as a function that gives them as values."""
         gives_value = self._map if self._gives_items else self._value
         is_converted = self._has_numbers_as_values
-        columns = [
+        columns: list[Any] = [
             column
             for function in self._record_functions
             if isinstance(function, Inline)
             for column in function.list_numbers(with_value=is_converted and function is gives_value)
         ]
-        has_key_function = not isinstance(self._key, maps.Fields | None)
-        if has_key_function and is_converted and isinstance(self._value, maps.Fields):
-            columns += self._value.fields
+        columns += [
+            function.value
+            for function in (self._map, self._value)
+            if isinstance(function, maps.Fields) and function.is_number and not function.decimal
+        ]
         separator = self._notation.separator
         return [maps.fields(column, separator, number=column) for column in dict.fromkeys(columns)]
 
@@ -230,8 +234,6 @@ class Query:
         if isinstance(key, maps.Fields) and isinstance(value, maps.Fields):
             columns = key.fields[0] if key.is_single else key.fields
             return records.flat_map(self._pick(columns, value.fields[0]))
-        if isinstance(value, maps.Fields) and value.is_number and not value.decimal:
-            value = value.with_decimal(self._notation.recognised)
         return records.flat_map(steps.KeyAndValue(_half(key, 0), value and _half(value, 1)))
 
     def _load_columns(self, text: str | None, flag: str) -> Function | None:
@@ -253,9 +255,8 @@ class Query:
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
         if self._has_numbers_as_values:
-            return maps.fields(
-                key, self._notation.separator, number=value, decimal=self._notation.decimal
-            )
+            numbers = maps.fields(key, self._notation.separator, number=value)
+            return numbers.with_decimal(self._notation.decimal or self._notation.recognised)
         return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:

@@ -100,7 +100,8 @@ def run_job(options: argparse.Namespace) -> int:
         from map_reduce.pipeline.sources import ReadOnce  # late: plain jobs need no pipelines
 
         query = with_decimal_mark(server._access, options, query, files)
-        results = query.apply(server.read(ReadOnce(files), options=job_options), limits)
+        source: Any = ReadOnce(files)
+        results = query.apply(server.read(source, options=job_options), limits)
         if _is_preview(options, query):
             return _preview(results, printer, options)
         return _follow(server, _start_pipeline(results, query, options), query, printer, options)

@@ -30,7 +30,7 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
 def with_decimal_mark(
     access: Session, options: argparse.Namespace, query: Query, files: Any
 ) -> Query:
-    """Return the query with the decimal mark that a sample shows for the fields of expressions."""
+    """Return the query with the decimal mark that a sample shows for its numbers."""
     if options.decimal or not (columns := query.number_fields):
         return query
     from map_reduce.client.inputs.recognition import recognise_mark  # late: few jobs need it

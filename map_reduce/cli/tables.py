@@ -12,6 +12,7 @@ from itertools import islice
 from numbers import Number
 from typing import Any
 
+from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.writers.fields import fields_of
 from map_reduce.writers.values import json_encoder
 
@@ -109,7 +110,8 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
     The last item can add a column, or widen one. So the rows wait in a temporary file.
     """
     to_text = _readable_text if style == "table" else cell_text
-    rows = ({name: to_text(cell) for name, cell in layout.to_row(item).items()} for item in items)
+    cells = map(layout.to_row, _in_one_spelling(items))
+    rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
     columns: dict[str, _TableColumn] = {}
     with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as waiting:
         while batch := list(islice(rows, ROWS_AT_A_TIME)):
@@ -127,6 +129,18 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
         while waiting.tell() < end:
             for row in pickle.load(waiting):
                 yield _join([row.get(name, "") for name in columns], columns.values(), style)
+
+
+def _in_one_spelling(items: Iterable[Any]) -> Iterator[Any]:
+    """Give the rows of files that spell their names differently the names that came first."""
+    known: dict[str, None] = {}
+    for item in items:
+        if type(item) is AnySpellingRow and not item.keys() <= known.keys():
+            names = [find_name(name, known) or name for name in item]
+            if len({*names}) == len(item):
+                item = dict(zip(names, item.values(), strict=True))
+            known |= dict.fromkeys(item)
+        yield item
 
 
 class _TableColumn:

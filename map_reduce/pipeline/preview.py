@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from map_reduce.client.inputs import file_splits, table_warnings
 from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.job import Options, Skip
 from map_reduce.messages import PartItems, Split, StageInput, UnreadFile, UnreadFiles
@@ -142,7 +143,14 @@ class _Preview:
                 data = source.describe_beginning(self._options.skip is not None)
                 feed, data = recognise_feed(self._runner.access, feed, data)
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
+                    if isinstance(data, FileInput) and data.pipes:  # they were not sampled
+                        self._tell_guesses(pieces)
                     yield _Round(feed, pieces, source)
+
+    def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
+        for piece in pieces:
+            if isinstance(piece, file_splits.TextBlock):
+                tell_recognised(self._runner.access, piece.path, describe_guesses(piece.format))
 
     def _split_earlier(self, number: int, earlier: int) -> Iterator[PartItems]:
         """Yield the items of an earlier stage: as many as may be enough, and then ever more."""

@@ -110,7 +110,8 @@ def _is_title(row: _Row, names: _Row, stands_out: bool) -> bool:
         return stands_out or row.is_comment or names.follows_gap or is_phrase
     is_remark = row.cells[0].startswith("# ") or (row.is_prose and not names.is_prose)
     if len(row.cells) < len(names.cells):
-        return stands_out or row.is_comment or names.follows_gap or is_remark
+        is_set_off = names.follows_gap and bool(names.cells[0].strip())
+        return stands_out or row.is_comment or is_set_off or is_remark
     is_label = row.cells[0].endswith(":") or any(
         _FIGURE.fullmatch(cell) and not _YEAR.fullmatch(cell) for cell in row.cells
     )

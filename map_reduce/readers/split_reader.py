@@ -7,11 +7,12 @@ has grown, it must be the same file, with the same bytes at its former end.
 
 from __future__ import annotations
 
+import io
 import os
 from collections.abc import Generator, Iterable, Iterator
 from functools import lru_cache
 from itertools import chain
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -22,6 +23,7 @@ from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.line_endings import LineEnds, line_ends
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
+from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 from map_reduce.readers.storage.unpacking import detect_packing, unpack
 
@@ -31,9 +33,6 @@ if TYPE_CHECKING:
 
 NESTED_MAX = 8
 """The deepest nesting of packed files. Some archives contain themselves."""
-
-
-STANDARD_INPUT = "/dev/stdin"
 
 
 PIECE_BYTES = 1 << 17
@@ -113,7 +112,7 @@ def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator
         InputUnreadableError, InputEncodingError: each message names the file.
     """
     try:
-        with os.fdopen(os.dup(0), "rb") if path == STANDARD_INPUT else open(path, "rb") as file:
+        with open_pipe(path) as file:
             if get_record_kind(format).is_table:
                 yield from _read_piped_table(path, file, format, piece_bytes)
                 return
@@ -121,6 +120,15 @@ def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator
             yield from _unpack_texts(source, path, format, source, piece_bytes)
     except OSError as error:
         raise unreadable_error(path, error) from error
+
+
+def peek_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Generator[Text, None, None]:
+    """Yield the texts at the beginning of a pipe, and leave them for :func:`read_pipe_texts`.
+
+    Raises InputError and OSError.
+    """
+    source = PipeStream(io.BytesIO(peek_pipe(path)))
+    yield from _unpack_texts(source, path, format, source, piece_bytes)
 
 
 def read_downloaded_texts(split: FileText, piece_bytes: int) -> Iterator[Text]:
@@ -150,7 +158,7 @@ def _table_text(
 
 
 def _read_piped_table(
-    path: str, pipe: BinaryIO, format: TextFormat, piece_bytes: int
+    path: str, pipe: Stream, format: TextFormat, piece_bytes: int
 ) -> Iterator[Text]:
     """Read a table from a pipe. It is stored first, because its index is at its end."""
     import shutil  # both late: worker processes do not need them

@@ -5,8 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import json
+import os
 import re
 import shlex
+import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -34,6 +37,8 @@ def files(tmp_path, monkeypatch):
     Path("a.log").write_text("/a 200 981\n/b 500 7\n/a 200 8982\n/a 500 -\n")
     Path("t.csv").write_text('city,amount\n"Rome,\n""IT""",10\nOslo,20\nOslo,3\n')
     Path("de.csv").write_text("k;n\na;7,5\nb;1.200\n")
+    Path("doubt.csv").write_text("k;n\na;8\nb;1.200\n")
+    Path("en.csv").write_text("K,N\nc,1\n")
     Path("n.txt").write_text("9\n10\n")
     Path("shell_jobs.py").write_text(JOBS)
 
@@ -64,6 +69,10 @@ def files(tmp_path, monkeypatch):
         ("a.log --map 'f[2]' --concurrency 2 --head 2", "200\n500\n"),
         ("a.log --map 'int(f[3])' --reduce sum --on-bad-record skip:1", "9970\n"),
         ("de.csv --where 'row[\"k\"]' --value n --reduce sum", "1207.5\n"),
+        ('de.csv --where \'row["N"] > 8\' --map \'row.get("K"), "K" in row\'', "b\tTrue\n"),
+        ("de.csv --key 'row[\"k\"]' --value n --reduce max --top 1", "b\t1200\n"),
+        ('de.csv --map \'row["k"], row["n"].strip()\' --top 1', "b\t1200\n"),
+        ("de.csv en.csv --csv", 'k,n\na,"7,5"\nb,1.200\nc,1\n'),
         ("n.txt --reduce max,sum", "10\t19\n"),
         ("n.txt --key 'line if f[1] > 9 else None' --reduce count --sort", "\t1\n10\t1\n"),
         ("t.csv --reduce count", "3\n"),
@@ -90,6 +99,28 @@ def test_a_table_has_the_columns_of_all_rows_and_no_control_characters(shell):
 def test_a_preview_does_not_reach_the_end_of_a_file(shell):
     Path("long.txt").write_text("1\n" * 2_000_000 + "x\n")
     assert shell("long.txt --map 'int(line)' --head 2") == "1\n1\n"
+
+
+def test_an_address_says_nothing_about_the_decimal_mark(shell):
+    Path("times.log").write_text("192.168.100.200 1.200\n")
+    assert shell("times.log --map 'f[1], f[2]' --reduce sum") == "192.168.100.200\t1.2\n"
+
+
+def test_a_preview_does_not_wait_for_the_end_of_a_pipe(shell):
+    os.mkfifo("endless")
+
+    def write():
+        with suppress(BrokenPipeError), open("endless", "wb", buffering=0) as pipe:
+            pipe.write(b"k;n\n")
+            for _ in range(1000):
+                pipe.write(b"a;7,5\nb;1.200\n" * 5000)
+            ended.append(True)
+
+    ended, writer = [], threading.Thread(target=write, daemon=True)
+    writer.start()
+    assert shell("endless --where 'row[\"n\"] > 8' --key k --head 2") == "b\nb\n"
+    writer.join()
+    assert not ended
 
 
 def test_the_cache_tells_expressions_apart(shell):
@@ -120,7 +151,7 @@ def test_bad_records_of_a_preview_are_saved(shell):
     [
         ("a.log", "--where '$2 = 500 && $3 > 1'", 1, "write (.*)", "/b 500 7\n"),
         ("t.csv --reduce count", "--where '$city == \"Oslo\"'", 1, "write (.*)", "2\n"),
-        ("de.csv --where 'row[\"n\"] > 7' -g k", "", 1, "with (--decimal ,)", "a\nb\n"),
+        ("doubt.csv --where 'row[\"n\"] > 7' -g k", "", 1, "with (--decimal ,)", "a\nb\n"),
         ("a.log --total", "", 2, "such as (.*)", "4\n"),
         ("a.log --map 'int(f[3])' --head 9", "", 1, "out: (.*)", "981\n7\n8982\n"),
         ("a.log --map 'int(f[3])' --reduce max", "", 1, "out: (.*)", "8982\n"),

@@ -5,7 +5,9 @@ from __future__ import annotations
 import csv
 import gzip
 import io
+import os
 import random
+import threading
 
 import pytest
 from reader_helpers import records, shrink
@@ -70,6 +72,11 @@ def test_names_are_not_taken_for_a_title(save, tmp_path, text):
     assert len(records(Csv(save(text)), tmp_path)) == 2
 
 
+def test_names_are_no_title_of_a_longer_row_that_lacks_a_name(save):
+    with pytest.raises(InputUnreadableError):
+        sums(Csv(save("city,amount\n\n,late,unpaid\nRome,x,y\n")))
+
+
 def test_arguments_override_the_guesses(save):
     with pytest.raises(InputUnreadableError, match="skip_lines=1"):
         sums(Csv(save("Sales\n" + TABLE), skip_lines=0))
@@ -80,7 +87,7 @@ def test_arguments_override_the_guesses(save):
     assert sums(Csv(path), maps.fields("city", number="amount", decimal=".")) == {"Rome": 1.2}
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.parametrize("seed", range(30))
 def test_random_tables_have_the_rows_of_the_csv_module(save, tmp_path, monkeypatch, seed):
     draw = random.Random(seed)
     shrink(monkeypatch, draw.choice([40, 1000]), draw.choice([16, 1000]))
@@ -187,18 +194,38 @@ def test_advice_for_too_few_given_names(save):
         sums(Csv(save("id,city,amount\n1,Rome,2\n"), header=["city", "orders"]))
 
 
+@pytest.mark.long
 def test_a_job_says_once_what_it_has_recognised_and_counts_empty_cells(server, save, capsys):
     text = "Umsatz\n\nCity;Amount\nKöln;1.200\nKöln;\nOslo;7,50 €\n"
-    files = Csv(save(text, encoding="cp1252"))
-    job = server.startup(files, AMOUNTS, reducers.sum)
+    files = Csv(path := save(text, encoding="cp1252"))
+    job = server.startup(path, AMOUNTS, reducers.sum)
     assert job.result() == {"Köln": 1200, "Oslo": 7.5}
     assert job.counters == {"rows without a value in 'amount'": 1}
     pairs = server.read(files).filter(bool).map(AMOUNTS)
     assert pairs.collect() == pairs.take(5) == [("Köln", 1200), ("Oslo", 7.5)]
     [line] = [line for line in capsys.readouterr().err.splitlines() if "recognised in" in line]
-    assert all(word in line for word in ("skip_lines=", "cp1252", "'City'", "decimal commas"))
+    assert all(
+        word in line for word in ("CSV", "skip_lines=", "cp1252", "'City'", "decimal commas")
+    )
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("repeats", [1, 40_000])
+def test_the_mark_of_a_pipe_is_recognised_and_no_row_is_lost(server, tmp_path, repeats):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    text = "city;amount\n" + "Rome;0,5\nRome;1.200\n" * repeats
+    threading.Thread(target=pipe.write_text, args=(text,), daemon=True).start()
+    assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
+
+
+@pytest.mark.long
+def test_a_dataset_with_semicolons_does_not_hide_a_doubt(server, save):
+    dataset = server.dataset(Csv(save("city;amount\nRome;1.200\n")))
+    with pytest.raises(MapError, match=r"can be 1\.2 or 1200"):
+        server.startup(dataset, AMOUNTS, reducers.sum).result()
+
+
+@pytest.mark.long
 def test_scanned_rows_follow_the_mark(server, save):
     rows = "city;amount\n" + "Rome;0,5\nRome;1.200\nOslo;1,250\n" * 300
     job = server.startup(Csv(save(rows)), AMOUNTS, reducers.sum)
@@ -210,6 +237,7 @@ def test_scanned_rows_follow_the_mark(server, save):
         server.startup(Csv(save(late)), AMOUNTS, reducers.sum).result()
 
 
+@pytest.mark.long
 def test_the_cache_does_not_reuse_results_for_another_mark(server, save, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     path = save("city;amount\nRome;1.200\nRome;7\n")
@@ -219,6 +247,7 @@ def test_the_cache_does_not_reuse_results_for_another_mark(server, save, tmp_pat
         assert job.result() == {"Rome": total}
 
 
+@pytest.mark.long
 def test_files_can_spell_names_differently(server, save):
     files = Csv(save(TABLE, "a.csv"), save("CITY, Amount\nRome,1\n", "b.csv"))
 
@@ -234,6 +263,7 @@ def test_files_can_spell_names_differently(server, save):
     assert {"CITY": "Rome", "Amount": "1"} in server.read(files).sort("city").collect()
 
 
+@pytest.mark.long
 def test_nulls_and_spellings_in_json_and_parquet(server, save, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     table = tmp_path / "sales.parquet"

@@ -20,6 +20,7 @@ from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blo
 from map_reduce.readers import csv_batches, line_endings
 from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.windows_text import PLACE_BYTES, PLACES
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
 
@@ -148,4 +149,4 @@ def test_cutting_reads_an_ordinary_file_once(
 
     monkeypatch.setattr(OpenFile, "read_at", counted)
     assert len(plan_file_splits(describe_input(Csv(path)), 2).splits) >= 8
-    assert sum(sizes) < 4_500_000
+    assert sum(sizes) < 4_500_000 + PLACES * PLACE_BYTES  # the sample for the encoding

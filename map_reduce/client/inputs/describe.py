@@ -91,7 +91,8 @@ def recognise_inputs(
         for one in sources
         if isinstance(one, FileInput)
     )
-    if not (has_findings or (type(function) is Fields and function.is_number)):
+    needs_mark = type(function) is Fields and function.is_number and not function.decimal
+    if not (has_findings or needs_mark):
         return [*sources], function
     from map_reduce.client.inputs.recognition import recognise  # late: few jobs need it
 

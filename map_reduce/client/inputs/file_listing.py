@@ -36,13 +36,13 @@ if TYPE_CHECKING:
     import glob
 
     from map_reduce.readers import kinds as readers_kinds
-    from map_reduce.readers import split_reader
     from map_reduce.readers.storage import local, table_folders
+    from map_reduce.readers.storage import pipes as storage_pipes
     from map_reduce.readers.storage.file_search import FoundFiles
     from map_reduce.readers.storage.file_status import StoredFile
 else:  # only for files
     glob = LazyModule("glob")
-    split_reader = LazyModule("map_reduce.readers.split_reader")
+    storage_pipes = LazyModule("map_reduce.readers.storage.pipes")
     local = LazyModule("map_reduce.readers.storage.local")
     table_folders = LazyModule("map_reduce.readers.storage.table_folders")
     readers_kinds = LazyModule("map_reduce.readers.kinds")
@@ -84,7 +84,7 @@ def stat_file(path: str) -> os.stat_result:
 def _is_pipe(path: str, status: os.stat_result) -> bool:
     """Whether its size is unknown; the files in /proc have one of 0."""
     is_virtual = path.startswith("/proc/") and not status.st_size
-    return path == split_reader.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
+    return path == storage_pipes.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
 
 
 def list_files(

@@ -22,7 +22,7 @@ from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
 from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.record_kind import ConvertedText
-from map_reduce.readers.split_reader import read_text_streams
+from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
 from map_reduce.readers.storage.local import open_file
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
@@ -38,9 +38,14 @@ PLACES = 8
 
 PLACE_BYTES = 1 << 13
 
+PIPE_BYTES = 1 << 16
+
 _NAMED_KINDS = ("csv", "workbook")
 
-_SAMPLED_KINDS = ("", "json", "array", *_NAMED_KINDS)
+_SAMPLED_KINDS = ("", "json", "array", "detected", *_NAMED_KINDS)
+
+_PEEKED_KINDS = ("csv", "detected")
+"""Pipes of these kinds are sampled at their beginning."""
 
 
 class _FileSample(NamedTuple):
@@ -71,6 +76,7 @@ def recognise(
             findings["names that other files spell differently (header=, --header)"] = differing
     if fields is not None and needs_mark:
         mark = _find_given_mark(sources) or _choose_mark(samples, fields, findings)
+        mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
     _tell(access, findings)
     return [*sources], function
@@ -110,7 +116,10 @@ def _tell(access: Session | None, findings: dict[str, str]) -> None:
 
 
 def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
+    peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
     paths = [path for path in files.paths if path not in files.pipes]
+    # A later pipe may have no writer until the first one is read.
+    paths += [path for path in files.pipes[:1] if peeks and path not in files.stored]
     count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
     for index in range(count):
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
@@ -119,10 +128,15 @@ def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSamp
 
 
 def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSample]:
-    if (whole := files.stored.get(path)) is None:
+    whole = files.stored.get(path)
+    if whole is None and path not in files.pipes:
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
-    with closing(read_text_streams(whole, PLACE_BYTES)) as texts:
+    if whole is None:
+        texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
+    else:
+        texts = read_text_streams(whole, PLACE_BYTES)
+    with closing(texts):
         begun = ((text, block) for text in texts for block in to_blocks((text,)))
         if (beginning := next(begun, None)) is None:
             return
@@ -133,7 +147,7 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
     pieces = [first] if places else []
     ends, after = line_ends(first.format), first.start + len(first.data)
     is_converted = first.packed or first.format.rows.kind == "items"
-    if places and not (is_converted or path in files.stored) and after < whole.end:
+    if whole and places and not (is_converted or path in files.stored) and after < whole.end:
         starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
         with open_file(path) as file:
             for start in sorted({max(after - 4, start, 0) // 4 * 4 for start in starts}):
@@ -186,6 +200,13 @@ def _find_given_mark(sources: Sequence[AnyInput]) -> str:
             texts = (split for split in source.splits if isinstance(split, BlockText))
             marks.update(text.format.rows.decimal for text in texts)
     return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+
+
+def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
+    """Whether CSV in the ring, of which there is no sample, may well have decimal commas."""
+    splits = (split for one in sources if isinstance(one, RingInput) for split in one.splits)
+    texts = (split for split in splits if isinstance(split, BlockText))
+    return any(text.format.rows.separator.startswith(";") for text in texts)
 
 
 def _choose_mark(samples: list[_FileSample], fields: Fields, findings: dict[str, str]) -> str:

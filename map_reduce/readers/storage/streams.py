@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, BinaryIO, Protocol
+from typing import Any, Protocol
 
 SMALL_READ_BYTES = 256
 
@@ -70,7 +70,7 @@ class ReadIntoStream:
 class PipeStream:
     """A source that can be read only once, with the number of bytes read."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: Stream) -> None:
         self._file = file
         self._position = 0
 

@@ -1,0 +1,66 @@
+"""Opens sources that can be read only once, and shows their beginning without using it up."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import BinaryIO, NamedTuple
+
+from map_reduce.readers.storage.streams import PushbackStream, Stream
+
+STANDARD_INPUT = "/dev/stdin"
+
+PEEK_BYTES = 1 << 19
+
+
+class _Begun(NamedTuple):
+    first: bytes
+    file: BinaryIO
+
+
+_begun: dict[tuple[int, int], _Begun] = {}
+"""The pipes whose first bytes wait here for their reader, by device and inode."""
+
+
+def peek_pipe(path: str) -> bytes:
+    """Return the first bytes of a pipe, which :func:`open_pipe` gives again. Raises OSError."""
+    identity = _identify(path)
+    if identity not in _begun:
+        with ExitStack() as undo:
+            file = undo.enter_context(_open(path))
+            _begun[identity] = _Begun(file.read(PEEK_BYTES), file)
+            undo.pop_all()
+    return _begun[identity].first
+
+
+@contextmanager
+def open_pipe(path: str) -> Iterator[Stream]:
+    """Open a pipe, to read all that no reader has taken yet. Raises OSError."""
+    begun = _begun.pop(_identify(path), None)
+    first, file = _Begun(b"", _open(path)) if begun is None else begun
+    with file:
+        yield file if begun is None else _WholePipe(first, file)
+
+
+class _WholePipe(PushbackStream):
+    """Gives as many bytes as are asked for, as a file does, and reads no end twice."""
+
+    def __init__(self, first: bytes, file: BinaryIO) -> None:
+        super().__init__(first, file if len(first) == PEEK_BYTES else io.BytesIO())
+
+    def read(self, size: int = -1, /) -> bytes:
+        data = super().read(size)
+        if size < 0 or len(data) < size:
+            data += super().read(max(-1, size - len(data)))
+        return data
+
+
+def _open(path: str) -> BinaryIO:
+    return os.fdopen(os.dup(0), "rb") if path == STANDARD_INPUT else open(path, "rb")
+
+
+def _identify(path: str) -> tuple[int, int]:
+    status = os.fstat(0) if path == STANDARD_INPUT else os.stat(path)
+    return status.st_dev, status.st_ino
