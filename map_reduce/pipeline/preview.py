@@ -58,6 +58,7 @@ def take_first(runner: PipelineRunner, planned: Planned, options: Options, count
         return _first_items(runner.start(planned, options), count)
     with ExitStack() as cleanup:
         preview = _Preview(runner, planned, options)
+        cleanup.callback(preview.close)
         if head:
             handle = runner.start(planned._replace(plan=PipelinePlan(stages[:head])), options)
             cleanup.callback(handle.release)
@@ -105,6 +106,10 @@ class _Preview:
     def set_items(self, number: int, items: Iterator[Any]) -> None:
         """Provide the items of a stage that has run as a whole."""
         self._rest[number] = items
+
+    def close(self) -> None:
+        """Drop the unfinished readers, so that the writer of a pipe does not wait for them."""
+        self._rest.clear()
 
     def first(self, number: int, count: int) -> list[Any]:
         """Return the first items of a stage."""

@@ -119,8 +119,8 @@ def test_a_preview_does_not_wait_for_the_end_of_a_pipe(shell):
     ended, writer = [], threading.Thread(target=write, daemon=True)
     writer.start()
     assert shell("endless --where 'row[\"n\"] > 8' --key k --head 2") == "b\nb\n"
-    writer.join()
-    assert not ended
+    writer.join(60)
+    assert not (ended or writer.is_alive())
 
 
 def test_the_cache_tells_expressions_apart(shell):
