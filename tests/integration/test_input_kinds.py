@@ -61,9 +61,10 @@ def test_bad_records_are_left_out(server: ServerInterface, sample: Sample, tmp_p
     assert sorted(bad.where.rpartition(" of ")[2] for bad in job.skipped) == [
         str(tmp_path / name) for name in ("a", "b")
     ]
-    for where, _, error in job.skipped:  # both tell the same number
-        number = error.split("number ")[1].split()[0]
-        assert f" {number} of " in where or where.startswith(str(tmp_path))
+    for where, _, error in job.skipped:  # both tell the same place
+        number = int(error.split("number ")[1].split()[0])
+        shown = number + 1 if where.startswith("line ") else number  # as an editor counts lines
+    assert f" {shown} of " in where or where.startswith(str(tmp_path))
 
 
 MANY = [f"name{number}" for number in range(1000)]
