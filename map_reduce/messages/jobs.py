@@ -107,6 +107,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     profile: bool = False
     workers_per_node: Count = 0  # 0: no limit
     gpus_per_worker: Count = 0
+    avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -127,6 +128,8 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     bounds: bytes = b""  # pickled keys that cut the ranges of a job that sorts; for workers alone
     plan: StagePlan | None = None  # of a pipeline; ``splits`` are then those of all its sources
     cache: CachePlan | None = None
+    owner: str = ""  # the name in the client's certificate, or its user; for people, not for access
+    title: str = ""  # the name with the input and the script (``client/titles.py``)
 
 
 class SubmitJob(ClientRequest, frozen=True):
@@ -158,9 +161,13 @@ class GetJob(ClientRequest, frozen=True):
 
 
 class CancelJob(ClientRequest, frozen=True):
-    """End this job. Any node that knows the job accepts this, and forwards it. -> Done, NoJob"""
+    """End this job. Any node that knows the job accepts this, and forwards it. -> Done, NoJob
+
+    The receiving node sets ``by`` to the name in the caller's certificate, if there is one.
+    """
 
     job_id: str
+    by: str = ""
 
 
 class ReleaseJob(ClientRequest, frozen=True):
@@ -198,6 +205,14 @@ class JobsWatched(Response, frozen=True):
     epochs: tuple[int, ...]
 
 
+class TimeLeft(msgspec.Struct, frozen=True, array_like=True):
+    """The seconds that work still needs: at least, probably and at most."""
+
+    low_s: float
+    likely_s: float
+    high_s: float
+
+
 class Progress(msgspec.Struct, frozen=True, array_like=True):
     """The progress of a job. ``*_total`` is 0 while unknown; no number ever decreases."""
 
@@ -213,6 +228,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     elapsed_s: float = 0.0
     stages: tuple[StageProgress, ...] = ()  # of a pipeline
     calls: CallProgress | None = None  # while a stage with limits for calls runs; these can fall
+    left: TimeLeft | None = None  # of a pipeline: in its current stage; None if it is unknown
 
     @property
     def fraction(self) -> float:
@@ -265,6 +281,8 @@ class JobStatus(Response, frozen=True):
     """Silent members of the job's record, if too few others are left for the job to continue."""
     figures: Figures = Figures()
     """Sent with the tally, by the job's master and once the job has ended."""
+    owner: str = ""
+    title: str = ""
 
 
 class GetOutput(ClientRequest, frozen=True):

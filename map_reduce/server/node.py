@@ -68,6 +68,7 @@ from map_reduce.messages import (
     GetCluster,
     GetNode,
     GetOutput,
+    GetPackages,
     GetPastJobs,
     ListPastJobs,
     Message,
@@ -83,6 +84,7 @@ from map_reduce.messages import (
     identifier_bytes,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.nodes import Usage
 from map_reduce.messages.timeouts import (
     ALLOWANCE_LEASE_S,
     ITSELF_S_MAX,
@@ -123,6 +125,7 @@ from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import LoopTask, PeriodicThread
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import find_gpus
+from map_reduce.util.machine_load import LoadMeter
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
@@ -310,6 +313,7 @@ class Node:
         self.outputs = PrintedLines()
         fetched = scratch.path / "fetched"  # made when it is needed
         folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
+        self._load = LoadMeter()
         room = self._room = DiskSpaceMonitor(folders, config.disk_keep_mb)
         driver = self._driver = ThreadDriver(self.peers, self.records, self.blocks)
         self._attempts = Executor(
@@ -480,7 +484,11 @@ class Node:
             for name, task in tasks.items()
         ]
         loops.append(
-            PeriodicThread("map-reduce-health", (services.health.step, lambda: HEALTH_INTERVAL_S))
+            PeriodicThread(
+                "map-reduce-health",
+                (services.health.step, lambda: HEALTH_INTERVAL_S),
+                (self._load.measure, lambda: HEALTH_INTERVAL_S),
+            )
         )
         if self.history.jobs_max:
             gossip = HistoryGossip(self.history, self.peers, lambda: self._directory.nodes)
@@ -576,6 +584,7 @@ class Node:
             GetOutput: self.outputs.get_lines,
             NewPastJobs: self.history.news,
             CheckFiles: lambda m: FilesSeen(self._sees_files(m.files)),
+            GetPackages: self._describe_packages,
             GetNode: lambda m: self._status(),
             AcceptNodes: lambda m: self._accept_nodes(),
             StopNode: lambda m: self._request_stop(),
@@ -587,6 +596,11 @@ class Node:
             if self._remote_workers is None
             else self._remote_workers.sees(files)
         )
+
+    def _describe_packages(self, request: GetPackages) -> Message:
+        from map_reduce.server.packages import describe_packages  # late: not for an embedded node
+
+        return describe_packages(request, has_slots=self.config.slots > 0)
 
     def _describe_cluster(self) -> Message:
         return Cluster(self.peers.cluster_id, self.cluster.settings(), PYTHON, VERSION)
@@ -606,6 +620,7 @@ class Node:
     def _status(self) -> NodeStatus:
         predecessor, successors = self._ring.view()
         blocks, block_bytes = self._store.usage()
+        load, disk = self._load.measure(), self._room.fullest()
         return NodeStatus(
             member=self.peers.member,
             pid=os.getpid(),
@@ -623,6 +638,9 @@ class Node:
             problems=self._problems(),
             up_s=self._clock.now_s() - self._started_s,
             nodes_known=len(self._directory.nodes),
+            cpu=Usage(round(load.processors_busy, 2), load.processors),
+            memory=Usage(load.memory_used_bytes, load.memory_bytes),
+            disk=Usage(disk.total_bytes - disk.free_bytes, disk.total_bytes),
         )
 
     def vitals(self) -> Vitals:

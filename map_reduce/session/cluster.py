@@ -62,6 +62,9 @@ members, and if it has more."""
 FEW_MEMBERS = 3
 """With fewer members, all known ones could soon be gone."""
 
+PATIENCE_S = 5.0
+"""How long a node can take to answer before people are told that it is silent."""
+
 LISTED_MAX = 64
 """In a ring of up to this many nodes, the place of a block is found in the last list of members, if
 it is not older than ``CAPACITY_VALID_S``."""
@@ -97,6 +100,8 @@ class Session:
         self.is_quiet = False
         self.notices: set[str] = set()
         """What the user was told about input files; nothing is told if ``is_quiet``."""
+        self.certificate_name = ""
+        """The name in this client's certificate, if it has one."""
         self.cluster_id = cluster_id
         self.cluster = cluster
         self._entries = tuple(entries)
@@ -123,6 +128,18 @@ class Session:
         self._remote = remote
         self._owner_pid = os.getpid()
         self._closed = False
+
+    @property
+    def patient_peers(self) -> Peers:
+        """For reports to people, in which a busy node must not count as silent. A node of another
+        cluster, at an old address of ours, does."""
+        timeout_s = max(PATIENCE_S, self.peers.timeout_s)
+        return self.peers.for_cluster(self.cluster_id).with_timeout(timeout_s)
+
+    @property
+    def entries(self) -> tuple[Address, ...]:
+        """The addresses of the nodes that this client knows."""
+        return self._entries
 
     @property
     def uses_engine(self) -> bool:
@@ -405,6 +422,7 @@ def connect_to_location(
     """
     from map_reduce.server.discovery import certs_in_use
     from map_reduce.server.tokens import CERTS_VARIABLE, credentials
+    from map_reduce.transport.credentials import Certificates
     from map_reduce.transport.pyro import PyroTransport
 
     own_credentials = credentials(certs or location.certs_folder, location.token_file)
@@ -421,6 +439,8 @@ def connect_to_location(
             location, address, folder, packing=packing, silent_s_max=silent_s_max
         )
     session.flags = flags_for(address, certs)
+    if isinstance(own_credentials, Certificates):
+        session.certificate_name = own_credentials.loaded.own.name
     return session
 
 
@@ -441,6 +461,8 @@ def connect(
     try:
         address, reply = contact_cluster(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
+        if error.untrusted:  # the message has the cure, which is not to start the node
+            raise
         raise NoNodeError(
             f"no node answers: {error}. Start it; if it is frozen, restart it; or use another "
             "address"

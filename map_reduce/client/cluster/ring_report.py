@@ -80,13 +80,21 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
         return collect_ring_report(access, discovered.addresses if discovered is not None else ())
 
 
+def survey_ring(access: Session) -> RingReport:
+    """Ask all nodes, beginning with those that ``access`` knows."""
+    return collect_ring_report(access, access.entries)
+
+
 def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport:
     """Return the report of the ring that ``access`` belongs to, beginning with ``start``.
 
     If a node of another cluster listens at an old address of ours, it counts as silent.
     """
-    peers = access.peers.for_cluster(access.cluster_id)
-    ring_census = perform(census(start), peers.ask)
+    peers = access.patient_peers
+    # Nodes that the ring has given up are asked too, so patience is only for a second try.
+    ring_census = perform(census(start), access.peers.for_cluster(access.cluster_id).ask)
+    if ring_census.silent or not ring_census.places:
+        ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
     problems: list[str] = []
     for place in ring_census.places:
@@ -103,7 +111,7 @@ def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport
         f"{member} is cut off: it owns no keys and answers no requests for them"
         for member in ring_census.cut_off()
     ]
-    not_ideal += [] if ring else ["no node is a member of the ring"]
+    not_ideal += [] if ring else ["no node is a member of the ring" if nodes else "no node answers"]
     not_ideal += compare_with_ideal(ring, access.cluster.successors) + problems
     serving = [member for member in ring if member not in ring_census.cut_off()]
     return RingReport(
