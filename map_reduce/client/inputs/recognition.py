@@ -13,14 +13,16 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.file_splits import TextBlock, read_split_blocks
+from map_reduce.client.inputs.file_splits import TextBlock, to_blocks
 from map_reduce.client.inputs.growing_files import snapshot_file
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
-from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
+from map_reduce.client.inputs.notices import describe_format, describe_guesses, tell_recognised
 from map_reduce.errors import InputError
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
 from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
 from map_reduce.readers.storage.local import open_file
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
@@ -36,15 +38,22 @@ PLACES = 8
 
 PLACE_BYTES = 1 << 13
 
+PIPE_BYTES = 1 << 16
+
 _NAMED_KINDS = ("csv", "workbook")
 
-_SAMPLED_KINDS = ("", "json", "array", *_NAMED_KINDS)
+_SAMPLED_KINDS = ("", "json", "array", "detected", *_NAMED_KINDS)
+
+_PEEKED_KINDS = ("csv", "detected")
+"""Pipes of these kinds are sampled at their beginning."""
 
 
 class _FileSample(NamedTuple):
     name: str
     format: TextFormat
     records: list[Any]
+    findings: list[str]
+    """What its reader has recognised."""
 
 
 def recognise(
@@ -60,25 +69,57 @@ def recognise(
         and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else _NAMED_KINDS)
         for sample in _sample_files(source, with_records=needs_mark)
     ]
-    findings: dict[str, str] = {}  # each with the first file that has it
-    for sample in samples:
-        for text in (*describe_guesses(sample.format), *_describe_spellings(sample, fields)):
-            findings.setdefault(text, sample.name)
+    findings = _describe(sources, samples, [fields] if fields else [])
     if differing := _find_other_spelling(samples):
         sources = [_with_any_spelling(source) for source in sources]
         if fields is None:
             findings["names that other files spell differently (header=, --header)"] = differing
     if fields is not None and needs_mark:
         mark = _find_given_mark(sources) or _choose_mark(samples, fields, findings)
+        mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
-    if access is not None and findings:
-        first, *others = dict.fromkeys(findings.values())
-        tell_recognised(access, f"{first} and other files" if others else first, findings)
+    _tell(access, findings)
     return [*sources], function
 
 
+def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields]) -> str:
+    """Return one decimal mark for the values of several functions, and tell the user."""
+    if files.format.rows.kind not in _SAMPLED_KINDS:
+        return UNKNOWN
+    samples = [*_sample_files(files, with_records=True)]
+    findings = _describe([files], samples, columns)
+    marks = {_choose_mark(samples, fields, findings) for fields in columns} - {UNKNOWN}
+    _tell(access, findings)
+    return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+
+
+def _describe(
+    sources: Sequence[AnyInput], samples: list[_FileSample], columns: Sequence[Fields]
+) -> dict[str, str]:
+    """Return the findings, each with the first file that has it."""
+    findings = {
+        text: source.name_of(source.paths[0])
+        for source in sources
+        if isinstance(source, FileInput) and source.paths
+        for text in describe_format(source)
+    }
+    for sample in samples:
+        for text in (*sample.findings, *_describe_spellings(sample, columns)):
+            findings.setdefault(text, sample.name)
+    return findings
+
+
+def _tell(access: Session | None, findings: dict[str, str]) -> None:
+    if access is not None and findings:
+        first, *others = dict.fromkeys(findings.values())
+        tell_recognised(access, first, findings, has_others=bool(others))
+
+
 def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
+    peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
     paths = [path for path in files.paths if path not in files.pipes]
+    # A later pipe may have no writer until the first one is read.
+    paths += [path for path in files.pipes[:1] if peeks and path not in files.stored]
     count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
     for index in range(count):
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
@@ -87,17 +128,26 @@ def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSamp
 
 
 def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSample]:
-    if (whole := files.stored.get(path)) is None:
+    whole = files.stored.get(path)
+    if whole is None and path not in files.pipes:
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
-    with closing(read_split_blocks(whole, PLACE_BYTES)) as blocks:
-        first = next(blocks, None)
-    if first is None:
-        return
+    if whole is None:
+        texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
+    else:
+        texts = read_text_streams(whole, PLACE_BYTES)
+    with closing(texts):
+        begun = ((text, block) for text in texts for block in to_blocks((text,)))
+        if (beginning := next(begun, None)) is None:
+            return
+    text, first = beginning
+    findings = describe_guesses(first.format)
+    if isinstance(text.pieces, ConvertedText):
+        findings += text.pieces.findings
     pieces = [first] if places else []
     ends, after = line_ends(first.format), first.start + len(first.data)
     is_converted = first.packed or first.format.rows.kind == "items"
-    if places and not (is_converted or path in files.stored) and after < whole.end:
+    if whole and places and not (is_converted or path in files.stored) and after < whole.end:
         starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
         with open_file(path) as file:
             for start in sorted({max(after - 4, start, 0) // 4 * 4 for start in starts}):
@@ -105,7 +155,7 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 pieces.append(replace(first, data=data[ends.first(data) : end]))
     records = [record for piece in pieces for record in _read_records(piece)]
-    yield _FileSample(first.path, first.format, records)
+    yield _FileSample(first.path, first.format, records, findings)
 
 
 def _read_records(block: TextBlock) -> list[Any]:
@@ -115,8 +165,8 @@ def _read_records(block: TextBlock) -> list[Any]:
         return []
 
 
-def _describe_spellings(sample: _FileSample, fields: Fields | None) -> Iterator[str]:
-    for name in fields.all if fields else ():
+def _describe_spellings(sample: _FileSample, columns: Sequence[Fields]) -> Iterator[str]:
+    for name in (name for fields in columns for name in fields.all):
         if (found := find_name(name, sample.format.rows.columns)) not in (None, name):
             yield f"{found!r} as {name!r} (header=, --header)"
 
@@ -150,6 +200,13 @@ def _find_given_mark(sources: Sequence[AnyInput]) -> str:
             texts = (split for split in source.splits if isinstance(split, BlockText))
             marks.update(text.format.rows.decimal for text in texts)
     return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+
+
+def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
+    """Whether CSV in the ring, of which there is no sample, may well have decimal commas."""
+    splits = (split for one in sources if isinstance(one, RingInput) for split in one.splits)
+    texts = (split for split in splits if isinstance(split, BlockText))
+    return any(text.format.rows.separator.startswith(";") for text in texts)
 
 
 def _choose_mark(samples: list[_FileSample], fields: Fields, findings: dict[str, str]) -> str:
