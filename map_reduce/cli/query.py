@@ -60,6 +60,8 @@ class Query:
         self._reducers: Mapping[str, Any] = getattr(self._reduce, "parts", {"": self._reduce})
         if isinstance(self._map, maps.Fields):
             notation = notation._replace(separator=self._map.separator)
+            if self._map.is_number and not self._map.decimal:
+                self._map = self._map.with_decimal(notation.recognised)
         self._notation = notation
         self._filters = [
             load_record_function(text, "where", notation) for text in options.where or ()
@@ -105,6 +107,25 @@ class Query:
     def column_names(self) -> list[str]:
         """The names of the columns that ``fields``, ``--key`` and ``--value`` ask for."""
         return [name for part in self._record_functions for name in maps.column_names(part)]
+
+    @property
+    def number_fields(self) -> list[maps.Fields]:
+        """The fields that become numbers, each as a function that gives them as values."""
+        gives_value = self._map if self._gives_items else self._value
+        is_converted = self._has_numbers_as_values
+        columns: list[Any] = [
+            column
+            for function in self._record_functions
+            if isinstance(function, Inline)
+            for column in function.list_numbers(with_value=is_converted and function is gives_value)
+        ]
+        columns += [
+            function.value
+            for function in (self._map, self._value)
+            if isinstance(function, maps.Fields) and function.is_number and not function.decimal
+        ]
+        separator = self._notation.separator
+        return [maps.fields(column, separator, number=column) for column in dict.fromkeys(columns)]
 
     @property
     def splits_lines(self) -> bool:
@@ -156,6 +177,11 @@ class Query:
     def _gives_items(self) -> bool:
         """Whether ``--map`` is an expression of the record, and not ``map(key, record)``."""
         return isinstance(self._map, Inline) and len(self._map.parameters) < 2
+
+    @property
+    def _has_numbers_as_values(self) -> bool:
+        ranks_values = self._reduce is None and self._options.top is not None
+        return ranks_values or self._choose_conversion() is not None
 
     @property
     def _has_groups(self) -> bool:
@@ -228,10 +254,9 @@ class Query:
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
-        if self._choose_conversion() or (self._reduce is None and self._options.top is not None):
-            return maps.fields(
-                key, self._notation.separator, number=value, decimal=self._notation.decimal
-            )
+        if self._has_numbers_as_values:
+            numbers = maps.fields(key, self._notation.separator, number=value)
+            return numbers.with_decimal(self._notation.decimal or self._notation.recognised)
         return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:

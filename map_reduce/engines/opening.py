@@ -32,6 +32,8 @@ INSTALL_ADVICE = f"install map-reduce {VERSION} for Python {PYTHON} on the engin
 DASK_SCHEMES = {"dask": "tcp", "tcp": "tcp", "tls": "tls"}
 _log = logging.getLogger(__name__)
 
+_PACKAGES = {"dask": "distributed", "ray": "'ray[client]'", "spark": "pyspark"}
+
 
 def resolve_engine(target: Any) -> Engine:
     """Return the engine at an address, or for an object of a cluster's library.
@@ -92,7 +94,7 @@ def _opener(kind: str) -> Callable[[Any], Engine]:
     except ImportError as error:
         raise ConfigError(
             f"{kind}:// needs a package that is not installed ({error}): "
-            f"pip install 'map-reduce[{kind}]'"
+            f"pip install {_PACKAGES[kind]}"
         ) from error
     raise ConfigError(f"there is no engine {kind!r}; use dask, ray or spark")
 
