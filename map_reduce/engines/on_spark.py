@@ -45,7 +45,7 @@ ON_THIS_MACHINE = {
 """If Spark runs only in this process, other machines must not be able to reach it."""
 
 SparkCall = tuple[EngineFunction, bytes]
-Reply = bytes | tuple[int, int]  # itself, or its size and checksum
+SparkReply = bytes | tuple[int, int]  # itself, or its size and checksum
 Row = tuple[int, str, bytes, bytes]  # number of the call, error, reply, kept
 
 
@@ -184,7 +184,7 @@ class SparkBatch:
             for future in self.futures:
                 future.end(error)
 
-    def _fetch(self, rows: Any, number: int, reply: Reply) -> bytes:
+    def _fetch(self, rows: Any, number: int, reply: SparkReply) -> bytes:
         """Return the whole reply of a call, whose row is the partition with its number."""
         if isinstance(reply, bytes):
             return reply
@@ -261,7 +261,7 @@ def _call(call: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
     return number, "", reply, kept
 
 
-def _reply(bytes_max: int, row: Row) -> tuple[int, str, Reply]:
+def _reply(bytes_max: int, row: Row) -> tuple[int, str, SparkReply]:
     number, problem, told, _ = row
     return number, problem, told if len(told) <= bytes_max else (len(told), zlib.crc32(told))
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -16,7 +14,7 @@ from engines_here import end_java, need, need_ray
 
 
 class Changing(NamedTuple):
-    """It gets its first worker by itself. ``kill_worker`` kills that one."""
+    """``kill_worker`` kills the first that was added."""
 
     target: Any
     add_worker: Callable[[], Any]
@@ -31,20 +29,12 @@ def dask_cluster(**how):
 
 
 @contextlib.contextmanager
-def soon(function):
-    """The thread stays, since Ray's processes end with the thread that has started them."""
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(time.sleep, 1)
-        called = thread.submit(function)
-        yield
-        called.result()
-
-
-@contextlib.contextmanager
 def changing_dask():
-    with dask_cluster(n_workers=0) as cluster, soon(lambda: cluster.scale(1)):
+    with dask_cluster(n_workers=0) as cluster:
         yield Changing(
-            cluster, lambda: cluster.scale(2), lambda: psutil.Process(cluster.workers[0].pid).kill()
+            cluster,
+            lambda: cluster.scale(len(cluster.worker_spec) + 1),
+            lambda: psutil.Process(cluster.workers[0].pid).kill(),
         )
 
 
@@ -56,7 +46,8 @@ def changing_ray():
 
     small = {"object_store_memory": 1 << 27}
     head = {"num_cpus": 0, "include_dashboard": False, **small}
-    cluster = Cluster(True, head_node_args=head, shutdown_at_exit=False)
+    with mock.patch.dict(os.environ, RAY_raylet_start_wait_time_s="180"):  # on a busy machine
+        cluster = Cluster(True, head_node_args=head)
     nodes = []
 
     def add_node():
@@ -64,8 +55,7 @@ def changing_ray():
 
     try:
         ray.init(cluster.address, log_to_driver=False)
-        with soon(add_node):
-            yield Changing(ray, add_node, lambda: cluster.remove_node(nodes[0], False))
+        yield Changing(ray, add_node, lambda: cluster.remove_node(nodes[0], False))
     finally:
         ray.shutdown()
         cluster.shutdown()

@@ -33,7 +33,7 @@ def wait_until(condition):
     until_s = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < until_s
-        time.sleep(0.02)
+        threading.Event().wait(0.02)
 
 
 def start_large_job(server, reducing=lambda: None):
@@ -59,7 +59,7 @@ def meet(server, folder, count):
     def wait_for_others(number, item):
         (folder / str(os.getpid())).touch()
         while len(os.listdir(folder)) < count:
-            time.sleep(0.02)
+            threading.Event().wait(0.02)
         return [(0, 1)]
 
     return server.startup(range(200), wait_for_others, lambda key, ones: sum(ones))
@@ -68,14 +68,17 @@ def meet(server, folder, count):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path):
+def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monkeypatch):
     reducing, killed = tmp_path / "reducing", tmp_path / "killed"
 
     def wait_for_the_kill():
         reducing.touch()
         while not killed.exists():
-            time.sleep(0.02)
+            threading.Event().wait(0.02)
 
+    # The first worker comes when the user is told that there is none.
+    monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(opening._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         job = start_large_job(server, wait_for_the_kill)
         cluster.add_worker()
