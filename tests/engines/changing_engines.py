@@ -46,8 +46,7 @@ def changing_ray():
 
     small = {"object_store_memory": 1 << 27}
     head = {"num_cpus": 0, "include_dashboard": False, **small}
-    with mock.patch.dict(os.environ, RAY_raylet_start_wait_time_s="180"):  # on a busy machine
-        cluster = Cluster(True, head_node_args=head)
+    cluster = Cluster(True, head_node_args=head)
     nodes = []
 
     def add_node():
