@@ -61,6 +61,7 @@ from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.sources import ShuffleReader, UnusableSources, source_names
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.stages import select_functions
+from map_reduce.execution.task_view import TaskView
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import get_split_bytes
@@ -84,6 +85,7 @@ from map_reduce.messages.work import (
 )
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.record_clock import using_clock_pause
+from map_reduce.util.running_task import running
 
 if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
@@ -135,6 +137,7 @@ def run_attempt(
             counting() as counters,
             providing_origins(tracker.tell_origin),
             using_clock_pause(lambda: tracker.window.paused()),
+            running(TaskView(order, local.split, tracker)),
         ):
             functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)

@@ -82,6 +82,7 @@ class ProgressTracker:
         is_stopped: whether the process only cleans up before its end, so no call may begin.
         has_told_origin: whether the job's functions have asked where a record comes from.
         partitions_left: how many partitions with keys follow the one that is being reduced.
+        is_alive: whether the job's functions have given a sign of life since the last report.
     """
 
     window = RecordWindow()  # for attempts that map nothing
@@ -97,6 +98,7 @@ class ProgressTracker:
         self.is_stopped = False
         self.has_told_origin = False
         self.partitions_left = 0
+        self.is_alive = False
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
         self._batch = _NO_BATCH
         self._start_s = time.monotonic()

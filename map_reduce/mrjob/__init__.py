@@ -1,10 +1,11 @@
 """Runs programs that were written for mrjob.
 
+``python -m map_reduce.mrjob program.py`` runs one as it is. A program can also import from here:
+
 >>> from map_reduce.mrjob import MRJob, MRStep
 
-is the only change to a program: it replaces mrjob's import. The modules that programs import have
-the same names here: ``job``, ``step``, ``protocol``, ``compat``, ``util``, ``parse``, ``py2``.
-``docs/mrjob.md`` lists the differences.
+The modules that programs import have mrjob's names: ``job``, ``step``, ``protocol``, ``compat``,
+``conf``, ``cat``, ``util``, ``parse``, ``py2``. ``docs/mrjob.md`` lists the differences.
 
 How a program becomes a job of this library::
 
@@ -13,6 +14,8 @@ How a program becomes a job of this library::
     conf.py             the user's settings in mrjob.conf
     step.py             MRStep: the functions and commands of a step
     runner.py           runs the steps one after another, each as a job of this library
+    input_files.py      the files that its arguments name
+    filesystem.py       runner.fs
     tasks.py            the map and reduce functions of such a job
     program.py          creates instances of the program in a worker process
     uploads.py          the files that are sent along with the program
@@ -25,5 +28,8 @@ from __future__ import annotations
 
 from map_reduce.mrjob.job import MRJob
 from map_reduce.mrjob.step import MRStep
+
+__version__ = "0.7.4"
+"""The release of mrjob whose interface this package has."""
 
 __all__ = ["MRJob", "MRStep"]

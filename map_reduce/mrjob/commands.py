@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import IO
 
 from map_reduce.counters import counter
+from map_reduce.util.running_task import running_task
 
 ERROR_LINES = 10
 """How many of a command's last error lines are added to the message if it fails."""
@@ -42,6 +43,7 @@ class ShellCommand:
         self._counts: deque[tuple[str, int]] = deque()
         self._process: subprocess.Popen[bytes] | None = None
         self._threads: list[threading.Thread] = []
+        self._task = running_task()
         self._reads = True  # until it closes its input
 
     def start(self) -> Iterable[bytes]:
@@ -112,6 +114,8 @@ class ShellCommand:
 
     def _read_errors(self, stream: IO[bytes]) -> None:
         for line in stream:
+            if line.startswith(b"reporter:"):
+                self._task.keep_alive()
             if match := _COUNTER_LINE.match(line):
                 group, name, amount = match.groups()
                 self._counts.append((f"{group.decode()},{name.decode()}", int(amount)))

@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 _RENAMED = {
     "map.input.file": "mapreduce.map.input.file",
     "map.input.length": "mapreduce.map.input.length",
     "map.input.start": "mapreduce.map.input.start",
+    "job.local.dir": "mapreduce.job.local.dir",
+    "mapred.cache.archives": "mapreduce.job.cache.archives",
+    "mapred.cache.localArchives": "mapreduce.job.cache.local.archives",
+    "mapred.cache.localFiles": "mapreduce.job.cache.local.files",
+    "mapred.work.output.dir": "mapreduce.task.output.dir",
     "mapred.cache.files": "mapreduce.job.cache.files",
     "mapred.job.id": "mapreduce.job.id",
     "mapred.job.name": "mapreduce.job.name",
@@ -58,3 +63,56 @@ def jobconf_from_env(variable: str, default: Any = None) -> Any:
 def jobconf_from_dict(jobconf: Mapping[str, Any], name: str, default: Any = None) -> Any:
     """The value of a setting in ``jobconf``, under either name."""
     return next((jobconf[known] for known in jobconf_aliases(name) if known in jobconf), default)
+
+
+def _version_key(version: str) -> list[int]:
+    if not isinstance(version, str):
+        raise TypeError(f"a version is a string such as '2.7.1', not {version!r}")
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def version_gte(version: str, cmp_version_str: str) -> bool:
+    """Whether the first version is the second one, or a later one."""
+    return _version_key(version) >= _version_key(cmp_version_str)
+
+
+def uses_yarn(version: str) -> bool:
+    """Whether this version of Hadoop has YARN: 0.23, and all from 2 on."""
+    return version_gte(version, "0.23") and _version_key(version)[0] != 1
+
+
+def map_version(version: str, version_map: Mapping[str, Any] | Sequence[tuple[Any, Any]]) -> Any:
+    """The value for the latest version that is not after ``version``, else for the earliest."""
+    values = {str(since): value for since, value in dict(version_map).items()}
+    if not values:
+        raise ValueError("there are no versions to choose from")
+    ordered = sorted(values, key=_version_key)
+    reached = [since for since in ordered if version_gte(version, since)]
+    return values[reached[-1] if reached else ordered[0]]
+
+
+def translate_jobconf(variable: str, version: str) -> str:
+    """The name that a setting has in this version of Hadoop."""
+    wants_new = version_gte(version, "2")
+    for old, new in _RENAMED.items():
+        if variable in (old, new):
+            return new if wants_new else old
+    return variable
+
+
+def translate_jobconf_for_all_versions(variable: str) -> list[str]:
+    """All names of a setting, sorted."""
+    return sorted(jobconf_aliases(variable))
+
+
+def translate_jobconf_dict(
+    jobconf: Mapping[str, Any], hadoop_version: str | None = None
+) -> dict[str, Any]:
+    """The settings, also under their names in this version of Hadoop, or in all versions."""
+    added = {
+        name: value
+        for setting, value in jobconf.items()
+        for name in jobconf_aliases(setting)
+        if not hadoop_version or name == translate_jobconf(setting, hadoop_version)
+    }
+    return {**added, **jobconf}

@@ -14,6 +14,7 @@ lists are joined, and a value tagged ``!clear`` replaces all earlier ones.
 
 from __future__ import annotations
 
+import functools
 import glob
 import json
 import os
@@ -23,7 +24,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob.options import CLUSTERS, EMBEDDED
-from map_reduce.mrjob.util import expand_path
+from map_reduce.mrjob.util import expand_path, shlex_split
 
 CONF_VARIABLE = "MRJOB_CONF"
 
@@ -62,6 +63,9 @@ class Cleared(NamedTuple):
     value: Any
 
 
+ClearedValue = Cleared
+
+
 def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
     """Read the options for programs that run at ``where``.
 
@@ -76,9 +80,7 @@ def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
     if section not in (*EMBEDDED, *CLUSTERS):
         section = ADDRESS_RUNNER
     if paths is None:
-        named = os.environ.get(CONF_VARIABLE)
-        places = map(expand_path, [*([named] if named else []), *DEFAULT_PATHS])
-        paths = [path for path in places if os.path.exists(path)][:1]
+        paths = combine_lists(find_mrjob_conf())
     merged: dict[str, Any] = {}
     foreign: dict[str, list[str]] = {}
     seen: set[str] = set()
@@ -94,6 +96,108 @@ def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
                     raise ConfigError(f"{path}: {name} of {section}: {error}") from None
     ignored = (f"{path} has {', '.join(sorted(names))}" for path, names in foreign.items())
     return RunnerConf(**merged, ignored="; ".join(ignored))
+
+
+def find_mrjob_conf() -> str | None:
+    """The first of the usual files that exists, or None."""
+    places = map(expand_path, combine_lists(os.environ.get(CONF_VARIABLE) or None, DEFAULT_PATHS))
+    return next(filter(os.path.exists, places), None)
+
+
+def load_opts_from_mrjob_confs(
+    runner_alias: str, conf_paths: Sequence[str] | None = None
+) -> list[tuple[str | None, Mapping[str, Any]]]:
+    """Each file with its options for a runner, after the files that it includes."""
+    if conf_paths is None and not (conf_paths := combine_lists(find_mrjob_conf())):
+        return [(None, {})]
+    seen: set[str] = set()
+    paths = map(expand_path, conf_paths)
+    return [found for path in paths for found in _read_sections(path, runner_alias, seen)]
+
+
+def load_opts_from_mrjob_conf(
+    runner_alias: str, conf_path: str | None = None
+) -> list[tuple[str | None, Mapping[str, Any]]]:
+    """The same for one file; by default the usual one."""
+    return load_opts_from_mrjob_confs(runner_alias, None if conf_path is None else [conf_path])
+
+
+def dump_mrjob_conf(conf: Mapping[str, Any], f: Any) -> None:
+    """Write a configuration to an open text file, as JSON, which is YAML too."""
+    if "Cleared(" in repr(conf):
+        raise ConfigError("dump_mrjob_conf cannot write !clear; write that file as text")
+    json.dump(conf, f, indent=2)
+    f.flush()
+
+
+def combine_values(*values: Any) -> Any:
+    """The last value that is not None."""
+    return next((value for value in reversed(values) if value is not None), None)
+
+
+def combine_lists(*seqs: Any) -> list[Any]:
+    """Join sequences. None is left out, and a string or any other single value is one item."""
+    joined: list[Any] = []
+    for seq in seqs:
+        if isinstance(seq, Iterable) and not isinstance(seq, str | bytes | dict):
+            joined += seq
+        elif seq is not None:
+            joined.append(seq)
+    return joined
+
+
+def combine_cmds(*cmds: Any) -> list[str] | None:
+    """The words of the last command that is not None."""
+    last = combine_values(*cmds)
+    return None if last is None else shlex_split(last) if isinstance(last, str) else [*last]
+
+
+def combine_dicts(*dicts: Mapping[Any, Any] | None) -> dict[Any, Any]:
+    """Merge dicts; later values win, and a cleared None removes its key."""
+    merged = {key: value for each in dicts for key, value in (each or {}).items()}
+    return {
+        key: value.value if isinstance(value, Cleared) else value
+        for key, value in merged.items()
+        if not (isinstance(value, Cleared) and value.value is None)
+    }
+
+
+def combine_envs(*envs: Mapping[str, Any] | None) -> dict[str, str]:
+    """Merge environment variables. Paths are joined, the later ones first."""
+    return functools.reduce(merge_variables, filter(None, envs), {})
+
+
+combine_local_envs = combine_envs
+
+
+def combine_jobconfs(*jobconfs: Mapping[str, Any] | None) -> dict[str, str]:
+    """Merge settings, and write their values as Hadoop does. None removes a setting."""
+    return {
+        name: str(value).lower() if isinstance(value, bool) else str(value)
+        for name, value in combine_dicts(*jobconfs).items()
+        if value is not None
+    }
+
+
+def combine_paths(*paths: str | None) -> str | None:
+    """The last path that is not None, with its ``~`` and variables replaced."""
+    last = combine_values(*paths)
+    return None if last is None else expand_path(last)
+
+
+def combine_path_lists(*path_seqs: Any) -> list[str]:
+    """Join lists of paths, and replace ``~``, variables and patterns."""
+    return _merge_paths(None, combine_lists(*path_seqs))
+
+
+def combine_opts(combiners: Mapping[str, Any], *opts_list: Any) -> dict[str, Any]:
+    """Merge options, each by its function in ``combiners``, or by :func:`combine_values`."""
+    values: dict[str, list[Any]] = {}
+    for opts in opts_list:
+        for name, value in (opts or {}).items():
+            is_cleared = isinstance(value, Cleared)
+            values[name] = [value.value] if is_cleared else [*values.get(name, ()), value]
+    return {name: (combiners.get(name) or combine_values)(*each) for name, each in values.items()}
 
 
 def merge_variables(former: Mapping[str, str], later: Mapping[str, Any]) -> dict[str, str]:

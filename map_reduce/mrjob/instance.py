@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from map_reduce.util.running_task import RunningTask, running_task
+
 
 class TaskIdentity(NamedTuple):
     """The task for which an instance is created.
@@ -48,6 +50,7 @@ class InstanceState:
         file_dests: the options that name files, by their names in ``options``.
         foreign_options: given options that are for Hadoop and others.
         streams: the streams that a test has set.
+        running: the task that was running when the instance was created.
     """
 
     task: TaskIdentity | None
@@ -55,3 +58,4 @@ class InstanceState:
     file_dests: set[str] = field(default_factory=set)
     foreign_options: list[str] = field(default_factory=list)
     streams: dict[str, Any] = field(default_factory=dict)
+    running: RunningTask = field(default_factory=running_task)

@@ -8,26 +8,20 @@ import inspect
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from io import BytesIO
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from map_reduce.counters import counter
+from map_reduce import counters
 from map_reduce.errors import ConfigError, MapReduceError
+from map_reduce.mrjob.cat import decompress
+from map_reduce.mrjob.commands import ShellCommand
 from map_reduce.mrjob.instance import CURRENT_TASK, InstanceState
-from map_reduce.mrjob.options import add_options, split_foreign
+from map_reduce.mrjob.options import TAKES_VALUE, add_options, split_foreign
 from map_reduce.mrjob.protocol import JSONProtocol, LineProtocol, RawValueProtocol
-from map_reduce.mrjob.stages import (
-    Read,
-    ScriptRawMapper,
-    Write,
-    join_line,
-    key_stage,
-    mapper_stage,
-    run_stage,
-    split_line,
-)
+from map_reduce.mrjob.stages import PAIR_METHODS, Read, Write, run_stage
 from map_reduce.mrjob.step import FUNCTIONS, MRStep, SparkStep
 from map_reduce.mrjob.util import log_to_null, log_to_stream, to_lines
 
@@ -36,6 +30,13 @@ if TYPE_CHECKING:
 
 
 EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
+
+
+Pairs = Iterable[tuple[Any, Any]]
+
+
+class UsageError(MapReduceError):
+    """A method of ``MRJob`` was called where it cannot work."""
 
 
 class MRJob:
@@ -75,7 +76,7 @@ class MRJob:
     def __init__(self, args: Sequence[str] | None = None) -> None:
         self._mrjob = InstanceState(CURRENT_TASK.get(), [*(sys.argv[1:] if args is None else args)])
         self.arg_parser = argparse.ArgumentParser(
-            usage="%(prog)s [options] [FILE ...]", add_help=False, allow_abbrev=False
+            usage="%(prog)s [options] [FILE ...]", add_help=False
         )
         self.configure_args()
         if args is not None:
@@ -119,7 +120,9 @@ class MRJob:
     def pass_arg_through(self, opt_str: str) -> None:
         """Check that an option exists. Tasks get all options. Raises ValueError if not."""
         actions = self.arg_parser._actions
-        if not any(opt_str in (action.dest, *action.option_strings) for action in actions):
+        if opt_str not in TAKES_VALUE and not any(
+            opt_str in (action.dest, *action.option_strings) for action in actions
+        ):
             raise ValueError(f"there is no option {opt_str!r}")
 
     def is_task(self) -> bool:
@@ -224,20 +227,26 @@ class MRJob:
         except (OSError, TypeError):
             return None
 
-    def increment_counter(self, group: str, counter_name: str, amount: int = 1) -> None:
-        """Add to a counter. ``runner.counters()`` has the totals, by group and name."""
+    def increment_counter(
+        self, group: str, counter: str | None = None, amount: int = 1, *, counter_name: Any = None
+    ) -> None:
+        """Add to a counter, and start the task's time limit again. ``runner.counters()`` has the
+        totals, by group and name. ``counter_name`` is another name for ``counter``."""
+        counter_name = counter if counter_name is None else counter_name
         if not isinstance(amount, int):
             raise TypeError(f"a counter accepts only whole numbers, not {amount!r}")
         # Hadoop separates the two by a comma.
         name = ",".join(str(part).replace(",", ";") for part in (group, counter_name))
         if self._mrjob.task is not None:
-            counter(name).add(amount)
+            self._mrjob.running.keep_alive()
+            counters.counter(name).add(amount)
         else:
             self._report(f"counter:{name},{amount}")
 
     def set_status(self, msg: str) -> None:
-        """Write a status message to standard error."""
+        """Write a status message to standard error, and start the task's time limit again."""
         if self._mrjob.task is not None:
+            self._mrjob.running.keep_alive()
             print(f"{type(self).__name__}: {msg}", file=sys.stderr)
         else:
             self._report(f"status:{msg}")
@@ -291,6 +300,10 @@ class MRJob:
 
     def make_runner(self) -> MRJobRunner:
         """The runner of the job, for scripts that use its output themselves."""
+        if self.is_task():
+            raise UsageError(
+                "make_runner() was called in a task; call it in a script that imports the program"
+            )
         from map_reduce.mrjob.runner import MRJobRunner  # late: tasks do not need it
 
         return MRJobRunner(self)
@@ -305,42 +318,63 @@ class MRJob:
                 log_to_stream(name, stream, debug=verbose)
 
     def run_mapper(self, step_num: int = 0) -> None:
-        """Map the lines of standard input, and write to standard output."""
-        step = self.steps()[step_num]
-        protocols = self.pick_protocols(step_num, "mapper")
-        if step["mapper_raw"] is not None:
-            raw = ScriptRawMapper(step, *protocols)
-            path, uri = self.options.args
-            self._write(run_stage(raw, raw.feed_file(path, uri)))
-            return
-        stage = mapper_stage(step, *protocols)
-        outputs = chain.from_iterable(map(stage.feed, self._lines()))
-        self._write(run_stage(stage, outputs))
+        """Map the lines of the input files or of standard input, and write to standard output."""
+        self._run_task(step_num, "mapper")
 
     def run_combiner(self, step_num: int = 0) -> None:
-        """Combine the lines of standard input, in which equal keys are neighbours."""
-        self._run_by_key(step_num, "combiner")
+        """Combine the lines of the input, in which equal keys are neighbours."""
+        self._run_task(step_num, "combiner")
 
     def run_reducer(self, step_num: int = 0) -> None:
-        """Reduce the lines of standard input, in which equal keys are neighbours."""
-        self._run_by_key(step_num, "reducer")
+        """Reduce the lines of the input, in which equal keys are neighbours."""
+        self._run_task(step_num, "reducer")
 
-    def _run_by_key(self, step_num: int, role: str) -> None:
-        step = self.steps()[step_num]
-        if not step.has(role):
-            raise ValueError(f"step {step_num} has no {role}")
-        stage = key_stage(role, step, *self.pick_protocols(step_num, role))
-        by_key = groupby(map(split_line, self._lines()), itemgetter(0))
-        outputs = (stage.take(join_line(*pair) for pair in pairs) for _, pairs in by_key)
-        self._write(run_stage(stage, chain.from_iterable(outputs)))
+    def run_spark(self, step_num: int) -> None:
+        """Raise ConfigError: steps for Spark cannot run here."""
+        SparkStep()
 
-    def _lines(self) -> Iterator[bytes]:
-        return (line.rstrip(b"\r\n") for line in self.stdin)
+    def spark_args(self) -> list[str]:
+        """The arguments for a ``spark`` method, which is refused."""
+        return []
 
-    def _write(self, lines: Iterable[bytes]) -> None:
-        for line in lines:
+    def map_pairs(self, pairs: Pairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
+        """Yield what a step's mapper, with its ``_init`` and ``_final``, makes of these pairs."""
+        step = _find_step(self, step_num, "mapper")
+        if step["mapper_raw"] is None:
+            return _call_functions(step, "mapper", step["mapper"], pairs)
+        if len(self.options.args) != 2:
+            raise ValueError("mapper_raw needs two arguments: the file's path, and its address")
+        return _call_functions(step, "mapper", step["mapper_raw"], [self.options.args])
+
+    def combine_pairs(self, pairs: Pairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
+        """Yield what a step's combiner makes of pairs in which equal keys are neighbours."""
+        step = _find_step(self, step_num, "combiner")
+        return _call_functions(step, "combiner", step["combiner"], _group_by_key(pairs))
+
+    def reduce_pairs(self, pairs: Pairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
+        """Yield what a step's reducer makes of pairs in which equal keys are neighbours."""
+        step = _find_step(self, step_num, "reducer")
+        return _call_functions(step, "reducer", step["reducer"], _group_by_key(pairs))
+
+    def _run_task(self, step_num: int, role: str) -> None:
+        lines = (line.rstrip(b"\r\n") for line in self._lines())
+        if text := _find_step(self, step_num, role)[f"{role}_cmd"]:
+            command = ShellCommand(text)
+            output = run_stage(command, chain.from_iterable(map(command.feed, lines)))
+        else:
+            read, write = self.pick_protocols(step_num, role)
+            pairs = getattr(self, PAIR_METHODS[role])(map(read, lines), step_num=step_num)
+            output = (write(key, value) for key, value in pairs)
+        for line in output:
             self.stdout.write(line + b"\n")
         self.stdout.flush()
+
+    def _lines(self) -> Iterator[bytes]:
+        for path in self.options.args or ["-"]:
+            with nullcontext(self.stdin) if path == "-" else open(path, "rb") as file:
+                for line in file if path == "-" else to_lines(decompress(file, path)):
+                    self._mrjob.running.keep_alive()
+                    yield line
 
     def sandbox(self, stdin: Any = None, stdout: Any = None, stderr: Any = None) -> MRJob:
         """Make the instance read and write these binary files, for a test. By default they are
@@ -373,6 +407,31 @@ class MRJob:
             return streams[name]
         stream = getattr(sys, name)
         return getattr(stream, "buffer", stream)
+
+
+def _find_step(job: MRJob, number: int, role: str) -> MRStep:
+    steps = job.steps()
+    if not 0 <= number < len(steps):
+        raise ValueError(f"there is no step {number}: the program has {len(steps)}, from 0 on")
+    if role != "mapper" and not steps[number].has(role):
+        raise ValueError(f"step {number} has no {role}")
+    return steps[number]
+
+
+def _group_by_key(pairs: Pairs) -> Pairs:
+    return ((key, map(itemgetter(1), group)) for key, group in groupby(pairs, itemgetter(0)))
+
+
+def _call_functions(
+    step: MRStep, role: str, function: Any, calls: Pairs
+) -> Iterator[tuple[Any, Any]]:
+    """Yield the pairs of a role's ``_init``, of its function for each call, and of ``_final``."""
+    if init := step[f"{role}_init"]:
+        yield from init() or ()
+    for key, value in calls:
+        yield from function(key, value) or ()
+    if final := step[f"{role}_final"]:
+        yield from final() or ()
 
 
 def _localize_paths(value: Any, files: Mapping[str, str]) -> Any:

@@ -58,6 +58,20 @@ TAKES_VALUE |= {f"--{name}": False for name in _FOREIGN_FLAGS.split()}
 """Options for other systems, and whether a value follows."""
 
 
+_DESTS = {f"--{name}": f"upload_{name}" for name in ("files", "dirs", "archives")}
+
+
+class _AddSetting(argparse.Action):
+    """Collects ``NAME=VALUE`` texts in a dict."""
+
+    def __call__(self, parser: Any, namespace: Any, text: Any, option: str | None = None) -> None:
+        try:
+            setting = parse_settings([text], str(option))
+        except ConfigError as error:
+            parser.error(str(error))
+        setattr(namespace, self.dest, {**getattr(namespace, self.dest), **setting})
+
+
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that every program has."""
     parser.add_argument(
@@ -91,18 +105,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
             *("--setup", "COMMAND"),
             "run this in each worker process; paths with # at their end are sent: FILE#, FOLDER/#",
         ),
-        ("--cmdenv", "NAME=VALUE", "set an environment variable"),
     ):
-        add(name, action="append", default=[], metavar=what, help=help)
+        add(name, action="append", dest=_DESTS.get(name), default=[], metavar=what, help=help)
+    settings: dict[str, Any] = {"action": _AddSetting, "default": {}, "metavar": "NAME=VALUE"}
+    add("--cmdenv", **settings, help="set an environment variable")
     add("--sh-bin", metavar="SHELL", help="shell for --setup, instead of /bin/sh -e")
-    add(
-        "-D",
-        "--jobconf",
-        action="append",
-        default=[],
-        metavar="NAME=VALUE",
-        help="set an option of the job",
-    )
+    add("-D", "--jobconf", **settings, help="set an option of the job")
     add(
         *("-c", "--conf-path"),
         action="append",
@@ -138,6 +146,7 @@ def split_foreign(
         name, equals, _ = word.partition("=")
         if word == "--":
             return [*kept, word, *rest], foreign
+        name = _complete_foreign(name, known)
         if name in known or name not in TAKES_VALUE:
             kept.append(word)
             continue
@@ -145,6 +154,14 @@ def split_foreign(
         if TAKES_VALUE[name] and not equals:
             next(rest, None)
     return kept, foreign
+
+
+def _complete_foreign(name: str, known: Iterable[str]) -> str:
+    """The option for another system, if it is the only one that begins like this."""
+    if name in TAKES_VALUE or not name.startswith("--"):
+        return name
+    matches = [option for option in (*known, *TAKES_VALUE) if option.startswith(name)]
+    return matches[0] if len(matches) == 1 else name
 
 
 def check_foreign(names: Sequence[str]) -> str:

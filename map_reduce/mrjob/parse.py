@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlparse
 
-__all__ = ["is_uri", "parse_mr_job_stderr", "urlparse"]
+from map_reduce.util.redaction import S3_SCHEMES
+
+__all__ = ["is_s3_uri", "is_uri", "parse_mr_job_stderr", "parse_s3_uri", "to_uri", "urlparse"]
 
 _COUNTER = re.compile(rb"reporter:counter:([^,]*),([^,]*),(-?\d+)$")
 _STATUS = b"reporter:status:"
@@ -16,6 +20,25 @@ _STATUS = b"reporter:status:"
 def is_uri(uri: str) -> bool:
     """Whether this is an address, and not a path."""
     return "://" in uri
+
+
+def is_s3_uri(uri: str) -> bool:
+    """Whether this is the address of a key or folder in a bucket of S3."""
+    parts = urlparse(uri)
+    return parts.scheme in S3_SCHEMES and parts.path.startswith("/")
+
+
+def parse_s3_uri(uri: str) -> tuple[str, str]:
+    """The bucket and the key of an address. Raises ValueError if it is none of S3."""
+    if not is_s3_uri(uri):
+        raise ValueError(f"{uri!r} does not have the form s3://bucket/key")
+    parts = urlparse(uri)
+    return parts.netloc, parts.path[1:]
+
+
+def to_uri(path_or_uri: str) -> str:
+    """The ``file://`` address of a path. An address stays as it is."""
+    return path_or_uri if is_uri(path_or_uri) else Path(os.path.abspath(path_or_uri)).as_uri()
 
 
 def parse_mr_job_stderr(

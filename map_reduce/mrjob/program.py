@@ -10,26 +10,16 @@ import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
 
 from map_reduce.mrjob.compat import jobconf_to_env
 from map_reduce.mrjob.conf import merge_variables
 from map_reduce.mrjob.instance import TaskIdentity, task_scope
 from map_reduce.mrjob.setup_commands import SetupCommands, adopt_environment
-from map_reduce.mrjob.stages import Read, Write
-from map_reduce.mrjob.step import MRStep
+from map_reduce.mrjob.stages import SteppedJob
 from map_reduce.mrjob.uploads import UploadedFiles
 
 WORKING_FOLDER = "beside-program"
 """The folder of a worker process in which the program runs, with its uploaded files."""
-
-
-class SteppedJob(Protocol):
-    """The methods of ``MRJob`` that a task calls."""
-
-    def steps(self) -> list[MRStep]: ...
-
-    def pick_protocols(self, step_num: int, step_type: str) -> tuple[Read, Write]: ...
 
 
 class Program:
@@ -66,6 +56,7 @@ class Program:
             return
         adopt_environment(merge_variables(os.environ, self._variables))
         working_folder.mkdir()
+        os.environ.update(jobconf_to_env(self._files.settings(working_folder)))
         if not (self._files or self.setup):
             return
         os.chdir(working_folder)
@@ -81,14 +72,7 @@ class Program:
             shutil.rmtree(working_folder, ignore_errors=True)  # the next attempt starts again
             raise
 
-    def step(self, role: str, number: int) -> tuple[MRStep, Read, Write]:
-        """Create an instance for a task. Returns its step, and the functions that read and write
-        its lines."""
-        task = f"{role[0]}_{os.urandom(8).hex()}"
-        is_map = str(role != "reducer").lower()
-        os.environ.update(
-            jobconf_to_env({"mapreduce.task.id": task, "mapreduce.task.ismap": is_map})
-        )
+    def instance(self, role: str, number: int) -> SteppedJob:
+        """Create an instance for a task of step ``number``."""
         with task_scope(TaskIdentity(role, number, self._placed)):
-            job = self._job_class(args=[*self._arguments])
-        return job.steps()[number], *job.pick_protocols(number, role)
+            return self._job_class(args=[*self._arguments])

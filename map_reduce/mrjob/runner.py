@@ -9,30 +9,34 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import shutil
 import sys
 import tempfile
-from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.client.inputs.file_listing import local_path
-from map_reduce.client.inputs.globbing import expand_pattern
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.errors import ConfigError
+from map_reduce.errors import ConfigError, MapReduceError, with_type_of
 from map_reduce.files import Files, WholeFiles
 from map_reduce.job import Options
+from map_reduce.mrjob.cat import to_chunks
 from map_reduce.mrjob.compat import jobconf_from_dict, jobconf_to_env
-from map_reduce.mrjob.conf import merge_variables, read_conf
+from map_reduce.mrjob.conf import combine_jobconfs, combine_lists, merge_variables, read_conf
+from map_reduce.mrjob.filesystem import Filesystem
+from map_reduce.mrjob.input_files import NamedFile, find_input_files
 from map_reduce.mrjob.instance import InstanceState
-from map_reduce.mrjob.options import CLUSTERS, EMBEDDED, check_foreign, parse_settings, split_paths
-from map_reduce.mrjob.program import Program, SteppedJob
+from map_reduce.mrjob.options import CLUSTERS, EMBEDDED, check_foreign, split_paths
+from map_reduce.mrjob.program import Program
 from map_reduce.mrjob.protocol import has_keys
 from map_reduce.mrjob.setup_commands import SetupCommands
-from map_reduce.mrjob.step import MRStep
+from map_reduce.mrjob.stages import SteppedJob
+from map_reduce.mrjob.step import ROLES, MRStep, StepFailedException
 from map_reduce.mrjob.tasks import (
+    EmptyFileMapper,
     FileLineMapper,
     StepFunction,
     StepMapper,
@@ -45,8 +49,9 @@ from map_reduce.mrjob.tasks import (
 )
 from map_reduce.mrjob.uploads import UploadedFiles
 from map_reduce.pickling.legacy import serve_former_names
+from map_reduce.readers.split_reader import STANDARD_INPUT
 from map_reduce.readers.storage.local import is_address
-from map_reduce.util.redaction import public_name
+from map_reduce.util.redaction import public_name, redact_argument
 
 if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
@@ -58,10 +63,8 @@ log = logging.getLogger(__name__)
 PART = "part-00000"
 
 
-STANDARD_INPUT = "/dev/stdin"
-
-
-CHUNK_BYTES = 1 << 16
+TEMPORARY_CLEANUPS = {"ALL", "TMP", "LOCAL_TMP"}
+"""The modes of ``cleanup`` that delete temporary files. A run leaves nothing else behind."""
 
 
 WHOLE_TASK_S_MAX = 86_400.0
@@ -71,12 +74,9 @@ WHOLE_TASK_S_MAX = 86_400.0
 class RunnableJob(SteppedJob, Protocol):
     """The parts of ``MRJob`` that a runner uses."""
 
-    options: Namespace
     _mrjob: InstanceState
 
     def jobconf(self) -> dict[str, Any]: ...
-
-    def sort_values(self) -> bool | None: ...
 
     def files(self) -> list[str]: ...
 
@@ -104,7 +104,10 @@ class MRJobRunner:
         self._conf = read_conf(job.options.runner, job.options.conf_paths)
         self._label = job.options.label or self._conf.label or type(job).__name__
         self._folder = ""  # for the output, and for intermediate files
-        self._output = ""
+        self._output = job.options.output_dir or ""
+        self._has_run = False
+        self.alias = job.options.runner or EMBEDDED[0]
+        self.fs = Filesystem()
         self._written: list[Any] = []
         self._counters: list[dict[str, dict[str, int]]] = []
         self._key = f"{self._label}.{os.urandom(8).hex()}"
@@ -115,9 +118,9 @@ class MRJobRunner:
     def __exit__(self, *_: object) -> None:
         self.cleanup()
 
-    def cleanup(self) -> None:
+    def cleanup(self, mode: str | Sequence[str] | None = None) -> None:
         """Delete all files of the run, except an output folder that the user named."""
-        if self._folder:
+        if self._folder and TEMPORARY_CLEANUPS.intersection(combine_lists(mode or "ALL")):
             shutil.rmtree(self._folder, ignore_errors=True)
             self._folder = ""
 
@@ -125,19 +128,34 @@ class MRJobRunner:
         """Run all steps, and return when the output is complete.
 
         Raises:
-            MapReduceError: a step has failed. An exception of the program can also be caught by its
-                own type.
+            StepFailedException: the run has failed. The error can also be caught by its type in
+                this library, and an exception of the program by its own type.
+            ValueError: it has run already.
         """
+        if self._has_run:
+            raise ValueError("this runner has run already; call make_runner() for another run")
+        self._counters = []
+        steps = self._job.steps()
+        try:
+            self._run(steps)
+        except MapReduceError as error:
+            failure = _as_failed_step(error, min(len(self._counters), len(steps) - 1), len(steps))
+            raise failure.with_traceback(error.__traceback__) from error.__cause__
+        self._has_run = True
+
+    def _run(self, steps: Sequence[MRStep]) -> None:
         job, options = self._job, self._options
         if warning := check_foreign([*job._mrjob.foreign_options, *_foreign_settings(job)]):
             log.warning("%s", warning)
         if self._conf.ignored:
             log.warning("options without effect: %s", self._conf.ignored)
-        if not (steps := job.steps()):
+        if not steps:
             raise ConfigError(f"{type(job).__name__} has no steps: define a mapper or a reducer")
         self._output = options.output_dir or self._temporary_path("output")
         destination = open_destination(self._output)
-        destination.check()
+        if not (earlier := self._earlier_output()):
+            destination.check()
+        log.debug("the output goes to %s", redact_argument(self._output))
         with contextlib.ExitStack() as until_done:
             server = self._given_server or until_done.enter_context(self._server())
             handle = None
@@ -145,11 +163,25 @@ class MRJobRunner:
                 log.info("running step %d of %d", number + 1, len(steps))
                 handle = self._run_step(server, number, step, len(steps), handle)
             assert handle is not None
+            for path in earlier:
+                path.unlink()
             self._write(handle, destination)
         self._log_counters()
 
+    def _earlier_output(self) -> list[Path]:
+        """The files to replace: mrjob's local runners write into a folder again, Hadoop does not.
+        A folder that has anything else than output stays as it is."""
+        folder = Path(local_path(self._output))
+        if self._given_server or self.alias not in EMBEDDED or not folder.is_dir():
+            return []
+        paths = [*folder.iterdir()]
+        are_parts = (re.fullmatch(r"part-\d{5}|_SUCCESS", p.name) and p.is_file() for p in paths)
+        return paths if all(are_parts) else []
+
     def cat_output(self) -> Iterator[bytes]:
         """Yield the output in pieces of any length. Raises InputError if it cannot be read."""
+        if not self._has_run:
+            raise ValueError("there is no output yet; call run() first")
         for path in self._written:
             if not isinstance(path, Path):
                 from map_reduce.readers.storage.remote import read_remote_file
@@ -157,8 +189,7 @@ class MRJobRunner:
                 yield from read_remote_file(path)
                 continue
             with open(path, "rb") as file:
-                while chunk := file.read(CHUNK_BYTES):
-                    yield chunk
+                yield from to_chunks(file)
 
     def counters(self) -> list[dict[str, dict[str, int]]]:
         """The counters of each step, by group and name."""
@@ -168,8 +199,34 @@ class MRJobRunner:
         """A unique name for this run."""
         return self._key
 
-    def get_output_dir(self) -> str:
-        return self._output
+    def get_output_dir(self) -> str | None:
+        """The folder of the output; None before the run, unless the user has named one."""
+        return self._output or None
+
+    def get_hadoop_version(self) -> None:
+        """None, as for mrjob's local runners: there is no Hadoop."""
+
+    def get_opts(self) -> dict[str, Any]:
+        """The options that have an effect, from ``mrjob.conf``, the program and its arguments."""
+        job, options, conf = self._job, self._options, self._conf
+        uploads = {
+            f"upload_{kind}": combine_lists(
+                getattr(conf, f"upload_{kind}"),
+                getattr(job, kind)(),
+                split_paths(getattr(options, f"upload_{kind}")),
+            )
+            for kind in ("files", "dirs", "archives")
+        }
+        return {
+            **uploads,
+            "cmdenv": merge_variables(conf.cmdenv, options.cmdenv),
+            "jobconf": combine_jobconfs(conf.jobconf, job.jobconf(), options.jobconf),
+            "label": self._label,
+            "num_cores": options.num_cores or conf.num_cores,
+            "py_files": [*conf.py_files, *split_paths(options.py_files)],
+            "setup": [*conf.setup, *options.setup],
+            "sh_bin": options.sh_bin or conf.sh_bin,
+        }
 
     def _server(self) -> ServerInterface:
         where, options = self._options.runner, self._options
@@ -201,13 +258,9 @@ class MRJobRunner:
         steps: int,
         previous: JobHandle | None,
     ) -> JobHandle:
-        job, options = self._job, self._options
-        settings = {
-            **self._conf.jobconf,
-            **job.jobconf(),
-            **parse_settings(options.jobconf, "--jobconf"),
-            **step.jobconf,
-        }
+        job = self._job
+        settings = combine_jobconfs(self.get_opts()["jobconf"], step.jobconf)
+        log.debug("step %d: %s", number + 1, ", ".join(filter(step.has, ROLES)))
         plan = self._plan(number, step, settings)
         program = self._program(server, settings)
         data, map_ = self._input(server, program, plan, step, previous)
@@ -247,13 +300,12 @@ class MRJobRunner:
         )
 
     def _program(self, server: ServerInterface, settings: Mapping[str, Any]) -> Program:
-        job, options, conf = self._job, self._options, self._conf
-        files = [*conf.upload_files, *conf.py_files, *job.files()]
-        setup = SetupCommands([*conf.setup, *options.setup], options.sh_bin or conf.sh_bin)
+        job, opts = self._job, self.get_opts()
+        setup = SetupCommands(opts["setup"], opts["sh_bin"])
         uploads = UploadedFiles(
-            [*files, *split_paths(options.files), *split_paths(options.py_files)],
-            [*conf.upload_dirs, *job.dirs(), *split_paths(options.dirs)],
-            [*conf.upload_archives, *job.archives(), *split_paths(options.archives)],
+            [*opts["upload_files"], *opts["py_files"]],
+            opts["upload_dirs"],
+            opts["upload_archives"],
             _option_files(job),
             setup,
             in_place=server.runs_here,
@@ -261,10 +313,10 @@ class MRJobRunner:
         named = {
             "mapreduce.job.name": self._job_name(0, 1),
             "mapreduce.job.id": self._key,
+            "mapreduce.task.output.dir": redact_argument(self._output),
             **settings,
         }
-        cmdenv = merge_variables(conf.cmdenv, parse_settings(options.cmdenv, "--cmdenv"))
-        variables = {**jobconf_to_env(named), **cmdenv}
+        variables = {**jobconf_to_env(named), **opts["cmdenv"]}
         return Program(type(job), job._mrjob.arguments, uploads, variables, setup)
 
     def _job_name(self, number: int, steps: int) -> str:
@@ -281,34 +333,26 @@ class MRJobRunner:
         """The input of the step, and the map function for it."""
         if previous is not None:
             return previous, StepFunction(program, plan, StepMapper)
-        paths = self._paths()
+        files = self._input_files()
+        paths = [file.path for file in files]
+        uris = [public_name(path) if is_address(path) else to_uri(path) for path in paths]
+        log.debug("input files: %s", ", ".join(uris))
+        order = {uri: number for number, uri in enumerate(dict.fromkeys(uris))}
         if step["mapper_raw"] is not None:
-            whole = StepFunction(program, plan, WholeFileMapper)
+            whole = StepFunction(program, plan, WholeFileMapper, order)
             if server.runs_here and not any(map(is_address, paths)):
                 return dict(enumerate(paths)), whole
             return WholeFiles(*paths, binary=True), whole
-        names = (public_name(path) if is_address(path) else to_uri(path) for path in paths)
-        order = {name: number for number, name in enumerate(names)}
-        return Files(*paths, errors="surrogateescape"), StepFunction(
-            program, plan, FileLineMapper, order
-        )
+        empty = [uri for uri, file in zip(uris, files, strict=True) if file.is_empty]
+        if not (filled := [file.path for file in files if not file.is_empty]):
+            return {0: ""}, StepFunction(program, plan, EmptyFileMapper, order, empty)
+        lines = Files(*filled, errors="surrogateescape")
+        return lines, StepFunction(program, plan, FileLineMapper, order, empty)
 
-    def _paths(self) -> list[str]:
-        return [
-            path
-            for argument in self._options.args or ["-"]
-            for path in self._expand_input(argument)
-        ]
-
-    def _expand_input(self, argument: str) -> Sequence[str]:
-        if argument == "-":
-            return [self._standard_input()]
-        path = os.path.expandvars(local_path(argument))
-        if is_address(path):
-            return [path]
-        if os.path.isdir(path):
-            return expand_pattern(os.path.join(path, "**", "*"))
-        return expand_pattern(path)
+    def _input_files(self) -> list[NamedFile]:
+        arguments = self._options.args or ["-"]
+        paths = (self._standard_input() if each == "-" else each for each in arguments)
+        return [file for path in paths for file in find_input_files(path)]
 
     def _standard_input(self) -> str:
         """Standard input, or a file with the input that a test has set."""
@@ -319,7 +363,7 @@ class MRJobRunner:
             return STANDARD_INPUT
         path = self._temporary_path("stdin")
         with open(path, "wb") as file:
-            file.writelines(streams["stdin"])
+            file.writelines(line.removesuffix(b"\n") + b"\n" for line in streams["stdin"])
         return path
 
     def _write(self, handle: JobHandle, destination: Destination) -> None:
@@ -336,6 +380,15 @@ class MRJobRunner:
             for group, names in counted.items():
                 for name, count in names.items():
                     log.info("step %d counted %s, %s: %d", number, group, name, count)
+
+
+def _as_failed_step(error: MapReduceError, number: int, steps: int) -> StepFailedException:
+    """The same error, which is also what programs catch. Its own attributes stay."""
+    kind: Any = StepFailedException
+    failure: StepFailedException = with_type_of(kind, str(error), error)
+    facts = vars(StepFailedException(str(error), number, steps))
+    vars(failure).update(facts | vars(error), original=getattr(error, "original", None))
+    return failure
 
 
 def _foreign_settings(job: RunnableJob) -> list[str]:

@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import chain
+from collections.abc import Iterable, Iterator
+from itertools import chain, starmap
 from typing import Any, Protocol
 
 from map_reduce.mrjob.program import Program
-from map_reduce.mrjob.stages import BytesPair, join_lines, key_stage, run_stage, split_line
+from map_reduce.mrjob.stages import (
+    BytesPair,
+    join_line,
+    join_lines,
+    key_stage,
+    run_stage,
+    split_line,
+)
 
 PAIRS_COMBINED = 1 << 17
 """A combiner runs after this many pairs, and once more at the end."""
+
+
+BYTES_COMBINED = 1 << 24
+"""It also runs when the pairs have this many bytes."""
 
 
 BUNDLE_BYTES = 1 << 16
@@ -34,7 +45,7 @@ class PairSink:
     """Turns each line into a pair."""
 
     def take(self, lines: Iterable[bytes], position: InputPosition) -> Iterable[BytesPair]:
-        return [*map(split_line, lines)]
+        return map(split_line, lines)
 
     def end(self) -> Iterable[BytesPair]:
         return ()
@@ -51,15 +62,13 @@ class BundleSink:
     def take(
         self, lines: Iterable[bytes], position: InputPosition
     ) -> Iterable[tuple[InputPosition, list[bytes]]]:
-        buffered = self._lines
-        before = len(buffered)
-        buffered.extend(lines)
-        if len(buffered) == before:
-            return ()
-        if not before:
-            self._position = position
-        self._bytes += sum(map(len, buffered[before:]))
-        return self.end() if self._bytes > BUNDLE_BYTES else ()
+        for line in lines:
+            if not self._lines:
+                self._position = position
+            self._lines.append(line)
+            self._bytes += len(line) + 1
+            if self._bytes > BUNDLE_BYTES:
+                yield from self.end()
 
     def end(self) -> Iterable[tuple[InputPosition, list[bytes]]]:
         lines, self._lines, self._bytes = self._lines, [], 0
@@ -74,40 +83,64 @@ class CombinerSink:
         self._number = number
         self._groups: dict[bytes, list[bytes | None]] = {}
         self._pairs = 0
-        self._pairs_max = PAIRS_COMBINED
+        self._bytes = 0
 
-    def take(self, lines: Iterable[bytes], position: InputPosition) -> Iterable[BytesPair]:
-        groups = self._groups
+    def take(self, lines: Iterable[bytes], position: InputPosition) -> Iterator[BytesPair]:
         for line in lines:
-            key, value = split_line(line)
-            if key in groups:
-                groups[key].append(value)
-            else:
-                groups[key] = [value]
-            self._pairs += 1
-        if self._pairs < self._pairs_max:
-            return ()
-        self._combine()
-        if self._pairs > PAIRS_COMBINED // 2:  # most keys are different: holding them is useless
-            return self._flush()
-        return ()
+            self._add(line)
+            if self._pairs >= PAIRS_COMBINED or self._bytes >= BYTES_COMBINED:
+                self._combine()
+                if self._pairs > PAIRS_COMBINED // 2 or self._bytes > BYTES_COMBINED // 2:
+                    yield from self._flush()  # most keys are different: holding them is useless
 
     def end(self) -> Iterable[BytesPair]:
         self._combine()
         return self._flush()
 
+    def _add(self, line: bytes) -> None:
+        key, value = split_line(line)
+        if key in self._groups:
+            self._groups[key].append(value)
+        else:
+            self._groups[key] = [value]
+        self._pairs += 1
+        self._bytes += len(line)
+
+    def _take_groups(self) -> dict[bytes, list[bytes | None]]:
+        groups, self._groups, self._pairs, self._bytes = self._groups, {}, 0, 0
+        return groups
+
     def _combine(self) -> None:
         """Run the combiner on all buffered pairs, as a task of its own."""
-        groups, self._groups, self._pairs = self._groups, {}, 0
-        if not groups:
-            return
-        stage = key_stage("combiner", *self._program.step("combiner", self._number))
+        groups = self._take_groups()
+        job = self._program.instance("combiner", self._number)
+        if job.sort_values():
+            for values in groups.values():
+                values.sort(key=lambda value: value or b"")
+        stage = key_stage("combiner", job, self._number)
         outputs = (stage.take(join_lines(key, groups[key])) for key in sorted(groups))
         for line in run_stage(stage, chain.from_iterable(outputs)):
-            key, value = split_line(line)
-            self._groups.setdefault(key, []).append(value)
-            self._pairs += 1
+            self._add(line)
 
     def _flush(self) -> Iterable[BytesPair]:
-        groups, self._groups, self._pairs = self._groups, {}, 0
-        return [(key, value) for key, values in groups.items() for value in values]
+        return [(key, value) for key, values in self._take_groups().items() for value in values]
+
+
+class CombinedBundleSink:
+    """Runs the combiner of a step without a reducer, and collects its lines in bundles."""
+
+    def __init__(self, combiner: CombinerSink) -> None:
+        self._combiner = combiner
+        self._bundles = BundleSink()
+        self._position: InputPosition = None
+
+    def take(self, lines: Iterable[bytes], position: InputPosition) -> Iterable[tuple[Any, Any]]:
+        self._position = position
+        return self._bundle(self._combiner.take(lines, position))
+
+    def end(self) -> Iterator[tuple[Any, Any]]:
+        yield from self._bundle(self._combiner.end())
+        yield from self._bundles.end()
+
+    def _bundle(self, pairs: Iterable[BytesPair]) -> Iterable[tuple[Any, Any]]:
+        return self._bundles.take(starmap(join_line, pairs), self._position)

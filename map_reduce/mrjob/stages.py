@@ -12,6 +12,8 @@ unchanged lines.
 
 from __future__ import annotations
 
+import tempfile
+from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, Protocol
@@ -28,6 +30,26 @@ Write = Callable[[Any, Any], bytes]
 
 BytesPair = tuple[bytes, bytes | None]
 """The key and value of a line. The value is None if the line has no tab."""
+
+
+PAIR_METHODS = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}
+
+
+class SteppedJob(Protocol):
+    """The parts of ``MRJob`` that a task uses."""
+
+    options: Namespace
+
+    @property
+    def stderr(self) -> Any: ...
+
+    def steps(self) -> list[MRStep]: ...
+
+    def pick_protocols(self, step_num: int, step_type: str) -> tuple[Read, Write]: ...
+
+    def sort_values(self) -> bool | None: ...
+
+    def sandbox(self, stdin: Any = None, stdout: Any = None, stderr: Any = None) -> Any: ...
 
 
 def split_line(line: bytes) -> BytesPair:
@@ -66,34 +88,83 @@ class KeyStage(Protocol):
     def end(self) -> Iterable[bytes]: ...
 
 
-def run_stage(
-    stage: LineStage | KeyStage | ScriptRawMapper, output: Iterable[bytes]
-) -> Iterator[bytes]:
+def run_stage(stage: LineStage | KeyStage, output: Iterable[bytes]) -> Iterator[bytes]:
     """All lines that a stage writes: at its start, for its input ``output``, and at its end."""
     yield from stage.start()
     yield from output
     yield from stage.end()
 
 
-def mapper_stage(step: MRStep, read: Read, write: Write) -> LineStage:
+def mapper_stage(job: SteppedJob, number: int) -> LineStage:
     """The stage of a step's mapper."""
+    step = job.steps()[number]
     if step["mapper_cmd"] is not None:
         return ShellCommand(step["mapper_cmd"])
-    mapper = ScriptMapper(step, read, write)
+    mapper: LineStage
+    if _overrides_task(job, "mapper"):
+        mapper = WholeTaskStage(job, "mapper", number)
+    else:
+        mapper = ScriptMapper(step, *job.pick_protocols(number, "mapper"))
     if step["mapper_pre_filter"] is None:
         return mapper
     return ChainedStages(ShellCommand(step["mapper_pre_filter"], may_fail=True), mapper)
 
 
-def key_stage(role: str, step: MRStep, read: Read, write: Write) -> KeyStage:
+def map_whole_file(job: SteppedJob, number: int, path: str, uri: str) -> Iterable[bytes]:
+    """The lines that a step's ``mapper_raw`` writes for a file."""
+    job.options.args = [path, uri]
+    return WholeTaskStage(job, "mapper", number).end()
+
+
+def key_stage(role: str, job: SteppedJob, number: int) -> KeyStage:
     """The stage of a step's combiner or reducer."""
+    step = job.steps()[number]
     if step[f"{role}_cmd"] is not None:
         return LineReducer(ShellCommand(step[f"{role}_cmd"]))
-    reducer = ScriptReducer(step, role, read, write)
+    reducer: KeyStage
+    if _overrides_task(job, role):
+        reducer = LineReducer(WholeTaskStage(job, role, number))
+    else:
+        reducer = ScriptReducer(step, role, *job.pick_protocols(number, role))
     if step[f"{role}_pre_filter"] is None:
         return reducer
     command = ShellCommand(step[f"{role}_pre_filter"], may_fail=True)
     return LineReducer(ChainedStages(command, KeyGrouper(reducer)))
+
+
+def _overrides_task(job: SteppedJob, role: str) -> bool:
+    """Whether another class than ``MRJob`` defines a method that runs a whole task."""
+    names = f"run_{role}", PAIR_METHODS[role]
+    return any(sum(name in vars(base) for base in type(job).__mro__) > 1 for name in names)
+
+
+class WholeTaskStage:
+    """Runs a task by ``run_mapper``, ``run_combiner`` or ``run_reducer``.
+
+    These read their input themselves, so it is collected in a file, and they run at the end.
+    """
+
+    def __init__(self, job: SteppedJob, role: str, number: int) -> None:
+        self._job = job
+        self._run = getattr(job, f"run_{role}")
+        self._number = number
+        self._input = tempfile.TemporaryFile()  # noqa: SIM115  it is closed by ``end``
+
+    def start(self) -> Iterable[bytes]:
+        return ()
+
+    def feed(self, line: bytes) -> Iterable[bytes]:
+        self._input.write(line + b"\n")
+        return ()
+
+    def end(self) -> Iterator[bytes]:
+        with self._input, tempfile.TemporaryFile() as output:
+            self._input.seek(0)
+            self._job.sandbox(self._input, output, self._job.stderr)
+            self._run(self._number)
+            output.seek(0)
+            for line in output:
+                yield line.removesuffix(b"\n")
 
 
 class _ScriptStage:
@@ -111,9 +182,10 @@ class _ScriptStage:
     def end(self) -> Iterable[bytes]:
         return self._encode(self._final() if self._final else None)
 
-    def _encode(self, pairs: Iterable[tuple[Any, Any]] | None) -> list[bytes]:
+    def _encode(self, pairs: Iterable[tuple[Any, Any]] | None) -> Iterator[bytes]:
         write = self._write
-        return [write(key, value) for key, value in pairs or ()]
+        for key, value in pairs or ():
+            yield write(key, value)
 
 
 class ScriptMapper(_ScriptStage):
@@ -130,17 +202,6 @@ class ScriptMapper(_ScriptStage):
     def feed_text(self, line: str) -> Iterable[bytes]:
         """The same as :meth:`feed`, for a mapper that reads text."""
         return self._encode(self._mapper(None, line))
-
-
-class ScriptRawMapper(_ScriptStage):
-    """Runs ``mapper_raw`` with its ``_init`` and ``_final``."""
-
-    def __init__(self, step: MRStep, read: Read, write: Write) -> None:
-        super().__init__(step, "mapper", read, write)
-        self._mapper = step["mapper_raw"]
-
-    def feed_file(self, path: str, uri: str) -> Iterator[bytes]:
-        yield from self._encode(self._mapper(path, uri))
 
 
 class IdentityStage:
@@ -189,16 +250,18 @@ class ChainedStages:
         self._second = second
 
     def start(self) -> Iterable[bytes]:
-        return [*self._second.start(), *self._feed_second(self._first.start())]
+        yield from self._second.start()
+        yield from self._feed_second(self._first.start())
 
     def feed(self, line: bytes) -> Iterable[bytes]:
         return self._feed_second(self._first.feed(line))
 
     def end(self) -> Iterable[bytes]:
-        return [*self._feed_second(self._first.end()), *self._second.end()]
+        yield from self._feed_second(self._first.end())
+        yield from self._second.end()
 
     def _feed_second(self, lines: Iterable[bytes]) -> Iterable[bytes]:
-        return [output for line in lines for output in self._second.feed(line)]
+        return chain.from_iterable(map(self._second.feed, lines))
 
 
 class KeyGrouper:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from map_reduce.errors import ConfigError, MapReduceError
+from map_reduce.mrjob.util import cmd_line
 
 ROLES = ("mapper", "combiner", "reducer")
 FUNCTIONS = (
@@ -15,11 +16,41 @@ FUNCTIONS = (
 )
 """What a step can consist of. Methods of a program with these names form a step."""
 
-StepFailedException = MapReduceError
-"""The exception that programs catch if a step fails."""
-
 INPUT, OUTPUT, GENERIC_ARGS = "<input>", "<output>", "<generic args>"
 """Arguments of Java steps and Spark scripts."""
+
+
+class StepFailedException(MapReduceError):
+    """A run has failed. The runner's errors also keep their own types.
+
+    Args:
+        step_num, last_step_num: the step, or the first and last of several, counted from 0.
+        step_desc: what to call the step instead.
+    """
+
+    def __init__(
+        self,
+        reason: str | None = None,
+        step_num: int | None = None,
+        num_steps: int | None = None,
+        step_desc: str | None = None,
+        last_step_num: int | None = None,
+    ) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.step_num = step_num
+        self.num_steps = num_steps
+        self.step_desc = step_desc
+        self.last_step_num = None if last_step_num == step_num else last_step_num
+
+    def __str__(self) -> str:
+        words = ["Step"]
+        if self.step_num is not None:
+            numbers = [str(n + 1) for n in (self.step_num, self.last_step_num) if n is not None]
+            words = ["Steps" if len(numbers) > 1 else "Step", "-".join(numbers)]
+            words += [f"of {self.num_steps}"] if self.num_steps else []
+        headline = f"{self.step_desc or ' '.join(words)} failed"
+        return f"{headline}: {self.reason}" if self.reason else headline
 
 
 class MRStep:
@@ -42,6 +73,9 @@ class MRStep:
             )
         defined = {name: value for name, value in functions.items() if value is not None}
         self.jobconf: dict[str, Any] = dict(defined.pop("jobconf", {}))
+        for name, value in defined.items():
+            if name.endswith(("_cmd", "_pre_filter")) and isinstance(value, list | tuple):
+                defined[name] = cmd_line(value)
         self._given = defined
         if not defined:
             raise ValueError("the step has neither a mapper nor a reducer")
@@ -74,6 +108,22 @@ class MRStep:
         if name not in FUNCTIONS:
             raise KeyError(name)
         return self._given.get(name, _DEFAULT_FUNCTIONS.get(name))
+
+    def description(self, step_num: int = 0) -> dict[str, Any]:
+        """The step as plain data: which of its roles are scripts, and which are commands."""
+        roles = [role for role in ROLES if self.has(role) or self.calls(role, step_num)]
+        described: dict[str, Any] = {role: self._describe(role) for role in roles}
+        if "mapper_raw" in self._given:
+            described["input_manifest"] = True
+        if self.jobconf:
+            described["jobconf"] = self.jobconf
+        return {"type": "streaming", **described}
+
+    def _describe(self, role: str) -> dict[str, str]:
+        if command := self[f"{role}_cmd"]:
+            return {"type": "command", "command": command}
+        pre_filter = self[f"{role}_pre_filter"]
+        return {"type": "script", **({"pre_filter": pre_filter} if pre_filter else {})}
 
     def calls(self, role: str, number: int) -> bool:
         """Whether functions of the program, and no command, read and write the lines of this role

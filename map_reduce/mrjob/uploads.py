@@ -17,9 +17,13 @@ from map_reduce.client.inputs.file_listing import local_path
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.setup_commands import SetupCommands
 from map_reduce.readers.storage.local import is_address
+from map_reduce.util.redaction import redact_argument
 
 ARCHIVE_FORMATS = {".zip": "zip", ".tar": "tar", ".tar.gz": "gztar", ".tgz": "gztar", ".jar": "zip"}
 ARCHIVE_FORMATS |= {".tar.bz2": "bztar", ".tar.xz": "xztar"}
+
+SCRIPT_BYTES_MAX = 1 << 20
+"""A larger file is only taken for a program if it begins like one."""
 
 
 class UploadedFile(NamedTuple):
@@ -73,7 +77,7 @@ class UploadedFiles:
         if setup is None:
             return
         for spec in setup.files:
-            self._add(*split_upload_name(spec), copies=True, mode=0o700)
+            self._add(*split_upload_name(spec), copies=True)
         for spec in setup.archives:
             self._add(*split_upload_name(spec), unpacks=True)
         for spec in setup.folders:
@@ -102,7 +106,7 @@ class UploadedFiles:
         *,
         unpacks: bool = False,
         copies: bool = False,
-        mode: int = 0o600,
+        mode: int = 0o700,
     ) -> str:
         path = local_path(path)
         stored = is_address(path)
@@ -136,12 +140,26 @@ class UploadedFiles:
         """The places of the files that options name, in this folder."""
         return {path: str(folder / name) for path, name in self.names.items()}
 
+    def settings(self, folder: Path) -> dict[str, str]:
+        """Hadoop's settings that tell a program where its files are."""
+        settings = {"mapreduce.job.local.dir": str(folder)}
+        for kind, unpacks in ("files", False), ("archives", True):
+            files = [f for f in self._files.values() if f.unpacks == unpacks and "/" not in f.name]
+            sources = (f"{redact_argument(file.path)}#{file.name}" for file in files)
+            places = (str(folder / file.name) for file in files)
+            settings[f"mapreduce.job.cache.{kind}"] = ",".join(sources)
+            settings[f"mapreduce.job.cache.local.{kind}"] = ",".join(places)
+        return settings
+
     def put_into(self, folder: Path) -> None:
         for file in self._files.values():
             target = folder / file.name
             target.parent.mkdir(parents=True, exist_ok=True)
             if file.unpacks:
                 self._unpack(file, target)
+            elif file.data is None and _lacks_permission_to_run(file.path):
+                shutil.copyfile(file.path, target)
+                target.chmod(file.mode)
             elif file.data is None:
                 target.symlink_to(file.path)
             else:
@@ -167,6 +185,15 @@ class UploadedFiles:
             shutil.unpack_archive(packed, target, ARCHIVE_FORMATS[ending])
         if file.data is not None:
             packed.unlink()
+
+
+def _lacks_permission_to_run(path: str) -> bool:
+    """Whether a file can be a program, but a link to it could not be run."""
+    if not os.path.isfile(path) or os.access(path, os.X_OK):
+        return False
+    with open(path, "rb") as file:
+        is_program = file.read(4).startswith((b"#!", b"\x7fELF"))
+    return is_program or os.path.getsize(path) <= SCRIPT_BYTES_MAX
 
 
 def split_upload_name(spec: str) -> tuple[str, str]:

@@ -26,6 +26,7 @@ from map_reduce.pickling import buffers, changes, process_settings, rebuild
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.pickling.stand_ins import install_stand_in, installed_stand_ins
 from map_reduce.pickling.subprocesses import make_main_spec
 from map_reduce.util import environment
 from map_reduce.util.lazy import LazyModule
@@ -63,6 +64,8 @@ class CodeBundle(NamedTuple):
     """Changes of installed modules."""
     state: Any = None
     """The state of the user's modules; see ``state.py``."""
+    stand_ins: Mapping[str, str] = {}
+    """Packages that are imported in the place of others; see ``stand_ins.py``."""
 
 
 def arrive(bundle: bytes) -> None:
@@ -106,6 +109,8 @@ def _load_bundle(bundle: CodeBundle) -> None:
         cache_source_lines(file, _place_lines(pieces))
     if bundle.sources:
         sys.meta_path.insert(0, BundleFinder(bundle.sources))
+    for name, package in bundle.stand_ins.items():
+        install_stand_in(name, package)
     process_settings.prepare_django(bundle.settings)
     if bundle.sources:
         if (added := bundle.installed.get("builtins")) is not None:  # modules can use these names
@@ -173,6 +178,8 @@ def imported_packages(count: int) -> tuple[tuple[str, ...], dict[str, str | None
 
     There are none if a module of the job hides one of this node, because packages can import it."""
     names = [name for name in [*sys.modules][count:] if name not in PROCESS.files]
+    stand_ins = installed_stand_ins()
+    names = [name for name in names if name.partition(".")[0] not in stand_ins]
     for name, file in PROCESS.files.items():
         local_spec = None if "." in name else importlib.machinery.PathFinder.find_spec(name)
         if local_spec is not None and local_spec.origin != file:

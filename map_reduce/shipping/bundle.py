@@ -35,6 +35,7 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
+from map_reduce.pickling.stand_ins import installed_stand_ins
 from map_reduce.shipping import bytecode, monkeypatches, script
 from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.shipping.modules import ModuleSources
@@ -315,6 +316,7 @@ class BundleBuilder:
             private,
             self._installed,
             modules_state,
+            installed_stand_ins(),
         )
 
     def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:

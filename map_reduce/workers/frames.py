@@ -94,6 +94,7 @@ class Report(_Frame, frozen=True):
     current: str  # where it is, for users: "line 12 of a.txt"
     written: int = 0  # the process's output up to here is from this attempt or earlier ones
     calls: CallStatus | None = None
+    is_alive: bool = False  # its functions have given a sign of life since the last report
 
 
 class GaveBack(_Frame, frozen=True):

@@ -365,7 +365,9 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
     latest, calls = tracker.allowance, tracker.call_status()
     if calls is None and latest is not None:  # its calls will begin with that allowance
         calls = CallStatus(latest[0])
-    return Report(run.number, tracker.records, tracker.bytes_in, current, written, calls)
+    if is_alive := tracker.is_alive:
+        tracker.is_alive = False
+    return Report(run.number, tracker.records, tracker.bytes_in, current, written, calls, is_alive)
 
 
 def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:

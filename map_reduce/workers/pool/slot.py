@@ -411,12 +411,12 @@ class Slot:
         return path
 
     def _note_progress(self, task: Assignment, report: Report) -> bool:
-        """Note a report. Returns whether the attempt has reached another record or key, or waits
-        for calls, whose time limits it watches itself."""
+        """Note a report. Returns whether the attempt has reached another record or key, has
+        given a sign of life, or waits for calls, whose time limits it watches itself."""
         if report.number != task.number:
             return False
         with self._lock:
-            moved = report.records != task.records
+            moved = report.is_alive or report.records != task.records
             task.records, task.bytes_in = report.records, report.bytes_in
             task.current = report.current
         if task.calls is not None and report.calls is not None:

@@ -1,0 +1,62 @@
+"""Answers what a function for whole tasks asks about its attempt."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from pathlib import Path
+
+from map_reduce.execution.batches import read_text_chunks
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages.splits import BlockText, FileText, FileTexts
+from map_reduce.messages.work import MapWork, ReduceWork, StartAttempt, WholeWork
+from map_reduce.readers.split_reader import files_in_split
+from map_reduce.util.running_task import RunningTask
+
+SPLITS_MAX = 1 << 24
+"""More than a job has, so that tasks for the rest of a split get numbers of their own."""
+
+
+class TaskView(RunningTask):
+    """The task of an attempt. ``block`` is the file with its split, if that is a block."""
+
+    def __init__(self, order: StartAttempt, block: Path | None, tracker: ProgressTracker) -> None:
+        work = order.work
+        self._split = work.split if isinstance(work, MapWork | WholeWork) else None
+        self._block = block
+        self._tracker = tracker
+        if isinstance(work, ReduceWork):
+            self.number = work.first_partition
+        elif isinstance(work, MapWork):
+            self.number = order.attempt.task + work.first * SPLITS_MAX
+
+    def keep_alive(self) -> None:
+        self._tracker.is_alive = True
+
+    def byte_range(self, path: str, line: int) -> tuple[int, int]:
+        part = self._parts.get(path)
+        if part is None:  # a sample, or a member of an archive
+            return line, 0
+        if isinstance(part, FileText):
+            start, length = part.text_start or part.start, part.end - part.start
+        else:
+            start, length = part.start, self._block.stat().st_size if self._block else 0
+        skipped = 0 if line == part.first_line else self._bytes_before(part, line)
+        return start + skipped, max(0, length - skipped)
+
+    @cached_property
+    def _parts(self) -> dict[str, FileText | BlockText]:
+        split = self._split
+        if isinstance(split, FileText | FileTexts):
+            return {part.path: part for part in files_in_split(split)}
+        return {split.path: split} if isinstance(split, BlockText) else {}
+
+    def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
+        """Measure the lines that the task has left to the one from which it took its records."""
+        skipped, lines = 0, line - part.first_line
+        for chunk in read_text_chunks(part, self._block):
+            if chunk is None:
+                break
+            if lines < chunk.lines:
+                return skipped + len(chunk.data) - len(chunk.data.split(b"\n", lines)[-1])
+            skipped, lines = skipped + len(chunk.data), lines - chunk.lines
+        return skipped + lines  # each has at least its line end

@@ -1,0 +1,38 @@
+"""Reads files in pieces, and unpacks those whose names end in ``.gz`` or ``.bz2``."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+CHUNK_BYTES = 1 << 16
+
+
+def to_chunks(readable: Any, bufsize: int = CHUNK_BYTES) -> Iterator[bytes]:
+    """The bytes of an open file, in pieces."""
+    return iter(partial(readable.read, bufsize), b"")
+
+
+def gunzip_stream(fileobj: Any, bufsize: int = CHUNK_BYTES) -> Iterator[bytes]:
+    """The unpacked bytes of an open file in gzip's format."""
+    return to_chunks(gzip.GzipFile(fileobj=fileobj, mode="rb"), bufsize)
+
+
+def bunzip2_stream(fileobj: Any, bufsize: int = CHUNK_BYTES) -> Iterator[bytes]:
+    """The unpacked bytes of an open file in bzip2's format."""
+    return to_chunks(bz2.BZ2File(fileobj), bufsize)
+
+
+def is_compressed(path: str) -> bool:
+    """Whether the name is that of a packed file."""
+    return path.endswith((".gz", ".bz2"))
+
+
+def decompress(readable: Any, path: str, bufsize: int = CHUNK_BYTES) -> Iterator[bytes]:
+    """The bytes of an open file, unpacked if its name asks for that."""
+    if not is_compressed(path):
+        return to_chunks(readable, bufsize)
+    return (gunzip_stream if path.endswith(".gz") else bunzip2_stream)(readable, bufsize)

@@ -1,0 +1,134 @@
+"""Defines ``runner.fs``, with which scripts handle files on this machine and in stores."""
+
+from __future__ import annotations
+
+import glob
+import hashlib
+import os
+import posixpath
+import shutil
+from collections.abc import Iterator
+from typing import IO, Any
+
+from map_reduce.client.inputs.file_listing import local_path
+from map_reduce.messages.splits import Storage
+from map_reduce.mrjob.cat import decompress, to_chunks
+from map_reduce.readers.storage.local import is_address
+
+
+class Filesystem:
+    """Files by path or address. A pattern or a folder stands for all files in its matches."""
+
+    def can_handle_path(self, path: str) -> bool:
+        """True: a store that cannot be used says so when it is asked."""
+        return True
+
+    def join(self, path: str, *paths: str) -> str:
+        """Join the parts of a path. An address among them begins it anew."""
+        for part in paths:
+            path = part if is_address(part) else posixpath.join(path, part)
+        return path
+
+    def ls(self, path_glob: str) -> Iterator[str]:
+        """Yield the files, in the order of their names."""
+        for match in _matches(path_glob):
+            if store := _store_of(match):
+                keys = store.files.find(store.path)
+                yield from (_with_key(match, store.path, key) for key in keys if key[-1] != "/")
+            elif os.path.isdir(match):
+                prefix = "file://" if is_address(path_glob) else ""
+                below = os.walk(match, followlinks=True)
+                paths = (os.path.join(at, name) for at, _, names in below for name in names)
+                yield from (prefix + path for path in sorted(paths))
+            else:
+                yield f"file://{match}" if is_address(path_glob) else match
+
+    def exists(self, path_glob: str) -> bool:
+        """Whether a file or a folder matches."""
+        return bool(_matches(path_glob))
+
+    def du(self, path_glob: str) -> int:
+        """The size of the files together, in bytes."""
+        return sum(map(_size, self.ls(path_glob)))
+
+    def cat(self, path_glob: str) -> Iterator[bytes]:
+        """Yield the unpacked bytes of the files in pieces, and ``b""`` between two files."""
+        for number, path in enumerate(self.ls(path_glob)):
+            if number:
+                yield b""
+            with _open(path, "rb") as file:
+                yield from decompress(file, path)
+
+    def md5sum(self, path: str) -> str:
+        """The MD5 digest of a file, in hexadecimal digits."""
+        digest = hashlib.md5(usedforsecurity=False)
+        with _open(path, "rb") as file:
+            for chunk in to_chunks(file):
+                digest.update(chunk)
+        return digest.hexdigest()
+
+    def mkdir(self, path: str) -> None:
+        """Create a folder and those above it, unless they exist."""
+        if store := _store_of(path):
+            store.files.makedirs(store.path, exist_ok=True)
+        else:
+            os.makedirs(local_path(path), exist_ok=True)
+
+    def put(self, src: str, path: str) -> None:
+        """Copy a file of this machine to ``path``, which includes its new name."""
+        if store := _store_of(path):
+            store.files.put_file(local_path(src), store.path)
+        else:
+            shutil.copyfile(local_path(src), local_path(path))
+
+    def touchz(self, path: str) -> None:
+        """Create an empty file. Raises OSError if there is one with contents."""
+        if self.du(path):
+            raise OSError(f"{path!r} exists, and is not empty")
+        _open(path, "wb").close()
+
+    def rm(self, path_glob: str) -> None:
+        """Delete the matching files, and the matching folders with all that is in them."""
+        for match in _matches(path_glob):
+            if store := _store_of(match):
+                store.files.rm(store.path, recursive=True)
+            elif os.path.isdir(match) and not os.path.islink(match):
+                shutil.rmtree(match)
+            else:
+                os.remove(match)
+
+
+def _store_of(path: str) -> Any:
+    """The store of an address; None for a file on this machine."""
+    if not is_address(local_path(path)):
+        return None
+    from map_reduce.readers.storage.remote import open_store  # late: few programs need it
+
+    store = open_store(path, Storage())
+    store.files.invalidate_cache()
+    return store
+
+
+def _with_key(address: str, own_key: str, key: str) -> str:
+    """The address of another key in the store of ``address``."""
+    return address.rstrip("/").removesuffix(own_key.rstrip("/")) + key
+
+
+def _matches(pattern: str) -> list[str]:
+    if store := _store_of(pattern):
+        if not store.is_pattern():
+            return [pattern] if store.files.exists(store.path) else []
+        return [_with_key(pattern, store.path, key) for key in store.files.glob(store.path)]
+    path = local_path(pattern)
+    return [path] if os.path.lexists(path) else sorted(glob.glob(path))
+
+
+def _size(path: str) -> int:
+    store = _store_of(path)
+    return int(store.files.size(store.path) if store else os.path.getsize(local_path(path)))
+
+
+def _open(path: str, mode: str) -> IO[bytes]:
+    if store := _store_of(path):
+        return store.files.open(store.path, mode)  # type: ignore[no-any-return]
+    return open(local_path(path), mode)

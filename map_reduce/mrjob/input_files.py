@@ -1,0 +1,118 @@
+"""Finds the files that a program's arguments name, and which of them are empty."""
+
+from __future__ import annotations
+
+import fcntl
+import glob
+import os
+import select
+import stat
+import termios
+import zlib
+from typing import NamedTuple
+
+from map_reduce.client.inputs.file_listing import local_path
+from map_reduce.client.inputs.globbing import expand_pattern, unique_files
+from map_reduce.client.user_warnings import warn
+from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.messages.splits import Storage
+from map_reduce.mrjob.cat import is_compressed
+from map_reduce.mrjob.filesystem import Filesystem
+from map_reduce.readers.split_reader import STANDARD_INPUT
+from map_reduce.readers.storage.local import is_address
+
+PACKED_NOTHING_BYTES_MAX = 320
+"""An empty file that is packed has no more bytes than this, with its name in the header."""
+
+
+class NamedFile(NamedTuple):
+    """An input file. If it is empty, the job has no record for it, but it needs a mapper."""
+
+    path: str
+    is_empty: bool
+
+
+def find_input_files(argument: str) -> list[NamedFile]:
+    """The files of a path, address or pattern. Folders stand for all files below them.
+
+    Raises:
+        InputError: there is no such file, or a store cannot be read.
+    """
+    if argument == STANDARD_INPUT:
+        return [NamedFile(argument, _is_standard_input_empty())]
+    path = os.path.expandvars(local_path(argument))
+    sizes = _stored_sizes(path) if is_address(path) else _local_sizes(os.path.expanduser(path))
+    return [NamedFile(file, _is_empty(file, size)) for file, size in sizes.items()]
+
+
+def _local_sizes(path: str) -> dict[str, int | None]:
+    matches = [path] if os.path.lexists(path) else sorted(glob.glob(path))
+    if "**" in path or not any(map(os.path.isdir, matches)):
+        return {file: _local_size(file) for file in expand_pattern(path)}
+    files: list[str] = []
+    for match in matches:
+        try:
+            is_folder = os.path.isdir(match)
+            files += (
+                expand_pattern(os.path.join(glob.escape(match), "**")) if is_folder else [match]
+            )
+        except InputMissingError:
+            if len(matches) == 1:  # among others, a folder can be empty
+                raise
+    if not files:
+        raise InputMissingError(f"the pattern {path!r} matches only folders without files")
+    return {file: _local_size(file) for file in unique_files(files)}
+
+
+def _local_size(path: str) -> int | None:
+    try:
+        status = os.stat(path)
+    except OSError:  # the job reports it when it reads the file
+        return None
+    return status.st_size if stat.S_ISREG(status.st_mode) and path[:6] != "/proc/" else None
+
+
+def _stored_sizes(address: str) -> dict[str, int | None]:
+    from map_reduce.readers.storage.file_search import find_files  # late: few programs need them
+    from map_reduce.readers.storage.store_errors import FolderError
+
+    below = f"{address.rstrip('/')}/**"
+    is_folder = address.endswith("/") and not address.lower().startswith("http")
+    try:
+        found = find_files(below if is_folder else address, Storage())
+    except InputUnreadableError as error:
+        if not isinstance(error.__context__, FolderError):
+            raise
+        found = find_files(below, Storage())
+    except InputMissingError as error:
+        if is_folder or address.lower().startswith("http"):
+            raise
+        try:
+            found = find_files(below, Storage())  # a pattern can match folders
+        except InputMissingError:
+            raise error from None
+    for text in found.warnings:
+        warn(text)
+    return {file.address: None if file.error else file.size for file in found.files}
+
+
+def _is_empty(path: str, size: int | None) -> bool:
+    if size and size <= PACKED_NOTHING_BYTES_MAX and is_compressed(path):
+        try:
+            return Filesystem().exists(path) and not any(Filesystem().cat(path))
+        except (OSError, EOFError, zlib.error):  # the job reports it when it reads the file
+            return False
+    return size == 0
+
+
+def _is_standard_input_empty() -> bool:
+    """Wait for its first byte or its end, and read nothing."""
+    try:
+        if os.path.samestat(os.fstat(0), os.stat(os.devnull)):
+            return True
+        if stat.S_ISREG((status := os.fstat(0)).st_mode):
+            return not status.st_size
+        select.select([0], [], [])
+        return not any(fcntl.ioctl(0, termios.FIONREAD, bytes(4)))
+    except OSError:  # the job reports it when it reads the input
+        return False

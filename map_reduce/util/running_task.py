@@ -1,0 +1,43 @@
+"""Lets a function for whole tasks ask about its task, and tell that it is still at work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+
+class RunningTask:
+    """A task as its functions see it. This class itself serves outside of tasks.
+
+    Attributes:
+        number: differs between the map tasks of a job, and between its reduce tasks.
+    """
+
+    number = 0
+
+    def keep_alive(self) -> None:
+        """Start the time limit of the present record or key again. Any thread can call this."""
+
+    def byte_range(self, path: str, line: int) -> tuple[int, int]:
+        """Return where a line of an input file begins, and how many bytes of that file the task
+        has from there on."""
+        return 0, 0
+
+
+_TASK: ContextVar[RunningTask | None] = ContextVar("the running task", default=None)
+
+
+def running_task() -> RunningTask:
+    """Return the task that this thread runs."""
+    return _TASK.get() or RunningTask()
+
+
+@contextmanager
+def running(task: RunningTask) -> Iterator[None]:
+    """Let :func:`running_task` return this task."""
+    token = _TASK.set(task)
+    try:
+        yield
+    finally:
+        _TASK.reset(token)
