@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import cached_property
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from map_reduce.execution.batches import read_text_chunks
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.splits import BlockText, FileText, FileTexts
@@ -53,7 +55,8 @@ class TaskView(RunningTask):
     def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
         """Measure the lines that the task has left to the one from which it took its records."""
         skipped, lines = 0, line - part.first_line
-        for chunk in read_text_chunks(part, self._block):
+        plain = replace(part, format=replace(part.format, errors="strict"))  # nothing is decoded
+        for chunk in read_text_chunks(plain, self._block):
             if chunk is None:
                 break
             if lines < chunk.lines:

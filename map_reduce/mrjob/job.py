@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
 
 
-Pairs = Iterable[tuple[Any, Any]]
+KeyValuePairs = Iterable[tuple[Any, Any]]
 
 
 class UsageError(MapReduceError):
@@ -337,7 +337,7 @@ class MRJob:
         """The arguments for a ``spark`` method, which is refused."""
         return []
 
-    def map_pairs(self, pairs: Pairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
+    def map_pairs(self, pairs: KeyValuePairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
         """Yield what a step's mapper, with its ``_init`` and ``_final``, makes of these pairs."""
         step = _find_step(self, step_num, "mapper")
         if step["mapper_raw"] is None:
@@ -346,12 +346,12 @@ class MRJob:
             raise ValueError("mapper_raw needs two arguments: the file's path, and its address")
         return _call_functions(step, "mapper", step["mapper_raw"], [self.options.args])
 
-    def combine_pairs(self, pairs: Pairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
+    def combine_pairs(self, pairs: KeyValuePairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
         """Yield what a step's combiner makes of pairs in which equal keys are neighbours."""
         step = _find_step(self, step_num, "combiner")
         return _call_functions(step, "combiner", step["combiner"], _group_by_key(pairs))
 
-    def reduce_pairs(self, pairs: Pairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
+    def reduce_pairs(self, pairs: KeyValuePairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
         """Yield what a step's reducer makes of pairs in which equal keys are neighbours."""
         step = _find_step(self, step_num, "reducer")
         return _call_functions(step, "reducer", step["reducer"], _group_by_key(pairs))
@@ -418,12 +418,12 @@ def _find_step(job: MRJob, number: int, role: str) -> MRStep:
     return steps[number]
 
 
-def _group_by_key(pairs: Pairs) -> Pairs:
+def _group_by_key(pairs: KeyValuePairs) -> KeyValuePairs:
     return ((key, map(itemgetter(1), group)) for key, group in groupby(pairs, itemgetter(0)))
 
 
 def _call_functions(
-    step: MRStep, role: str, function: Any, calls: Pairs
+    step: MRStep, role: str, function: Any, calls: KeyValuePairs
 ) -> Iterator[tuple[Any, Any]]:
     """Yield the pairs of a role's ``_init``, of its function for each call, and of ``_final``."""
     if init := step[f"{role}_init"]:
