@@ -85,6 +85,7 @@ class Files(Generic[_Key, _Record]):
     errors: str = "strict"
     storage_options: Mapping[str, Any] | None = field(default=None, repr=False, hash=False)
     members: str | None = field(default=None, repr=False)
+    _found_format = ""  # set where the library has chosen this class
 
     def __init__(
         self: Files[int, str],
@@ -297,7 +298,7 @@ class Excel(Files[int, dict[str, Any]]):
         header: names for the columns, if the sheet has no row of names.
         skip_lines: number of rows above the names; by default titles are recognised.
 
-    It needs ``pip install 'map-reduce[excel]'``. Cells keep their types, empty ones are ``None``,
+    It needs ``pip install openpyxl``. Cells keep their types, empty ones are ``None``,
     and formulas give their saved values.
     """
 
@@ -498,7 +499,7 @@ class Parquet(Files[int, Any]):
             :class:`pyarrow.RecordBatch`. Calculations on whole columns are many times faster this
             way.
 
-    It needs pyarrow: ``pip install 'map-reduce[parquet]'``. Missing values are ``None``. Times are
+    It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Times are
     precise to the microsecond.
     """
 

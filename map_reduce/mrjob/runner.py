@@ -49,8 +49,8 @@ from map_reduce.mrjob.tasks import (
 )
 from map_reduce.mrjob.uploads import UploadedFiles
 from map_reduce.pickling.legacy import serve_former_names
-from map_reduce.readers.split_reader import STANDARD_INPUT
 from map_reduce.readers.storage.local import is_address
+from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.util.redaction import public_name, redact_argument
 
 if TYPE_CHECKING:

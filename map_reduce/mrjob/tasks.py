@@ -46,8 +46,8 @@ from map_reduce.mrjob.stages import (
     mapper_stage,
 )
 from map_reduce.pickling.legacy import serve_former_names
-from map_reduce.readers.split_reader import STANDARD_INPUT
 from map_reduce.readers.storage.local import is_address
+from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.util.record_clock import task_setup
 from map_reduce.util.running_task import running_task
 

@@ -179,3 +179,15 @@ def test_programs_of_mrjob_read_and_write_there(
         runner.run()
         assert dict(job.parse_output(runner.cat_output())) == {"odd": 2}
     assert s3.files.cat_file("books/programs/out/part-00000") == b'"odd"\t2\n'
+
+    fs, folder = runner.fs, "s3://books/programs/out"
+    fs.touchz(f"{folder}/deep/empty")
+    assert [*fs.ls(f"{folder}*")] == [f"{folder}/deep/empty", f"{folder}/part-00000"]
+    assert (b"".join(fs.cat(folder)), fs.du(folder)) == (b'"odd"\t2\n', 8)
+    s3.put("programs/out/deep/more", b"odd\n")
+    for address in (folder, f"{folder}/", "s3://books/programs/ou*"):
+        with MRJobRunner(CountOdd([address, "--files", wanted]), here) as runner:
+            runner.run()
+            assert dict(job.parse_output(runner.cat_output())) == {"odd": 1}
+    fs.rm(folder)
+    assert not fs.exists(folder)

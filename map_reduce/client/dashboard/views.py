@@ -14,7 +14,6 @@ import msgspec
 from map_reduce.client.cluster.findings import without_rule
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
-from map_reduce.client.dashboard.time_left import time_left
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress, format_position
@@ -116,18 +115,16 @@ def job_page_view(
         timeline: used if no node has the job's tasks.
     """
     progress, figures = job.progress, job.figures
-    latest, reduced = progress, 0.0
-    if tasks is not None:
-        latest = msgspec.structs.replace(progress, elapsed_s=tasks.now_ms / 1000)
-        reduced = tasks.reduced
     current_timeline = timeline if tasks is None else tasks.timeline
     return {
         "id": job.job_id,
         "name": job.name,
+        "title": job.title or job.name,
+        "owner": job.owner,
         "state": progress.phase,
         "progress": _progress_view(progress),
         "pipeline": _pipeline_view(JobProgress.of(progress)),
-        "left": time_left(latest, current_timeline.marks if current_timeline else (), reduced),
+        "left": progress.left and (progress.left.low_s, progress.left.high_s),
         "master": str(status.master) if status and status.master else "",
         "masters": job.epoch,
         "waiting_for": [*map(str, status.waiting_for)] if status else [],
@@ -198,7 +195,8 @@ def _tasks_view(tasks: JobTasks) -> JsonObject:
         "per_bar": tasks.per_bar,
         "slow": [
             {
-                "name": f"{slow.phase} {slow.task}" + (f", from {slow.first}" * bool(slow.first)),
+                "name": f"{slow.phase} task {slow.task}",
+                "first": slow.first,
                 "node": str(slow.node),
                 "for_s": slow.for_s,
                 "expected_s": slow.expected_s,
@@ -226,6 +224,8 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
     return {
         "id": line.job_id,
         "name": line.name,
+        "title": line.title or line.name,
+        "owner": line.owner,
         "state": progress.phase,
         "fraction": progress.fraction,
         "records": progress.records,

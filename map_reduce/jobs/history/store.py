@@ -32,6 +32,7 @@ import msgspec
 
 from map_reduce.jobs.history.entries import (
     PAST_BYTES_MAX,
+    SkimmedPastJob,
     decode_entry,
     encode_entry,
     without_secrets,
@@ -250,8 +251,8 @@ class History:
                 if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
                     return PastJobLines(tuple(entries), True, len(self._order))
                 line = self._line(job_id, files)
-                if line is not None and (entry := _decode(line, PastJobLine)) is not None:
-                    entries.append(entry)
+                if line is not None and (entry := _decode(line, SkimmedPastJob)) is not None:
+                    entries.append(entry.line())
                     stages += len(entry.progress.stages)
             return PastJobLines(tuple(entries), False, len(self._order))
 
