@@ -386,6 +386,8 @@ def _as_failed_step(error: MapReduceError, number: int, steps: int) -> StepFaile
     """The same error, which is also what programs catch. Its own attributes stay."""
     kind: Any = StepFailedException
     failure: StepFailedException = with_type_of(kind, str(error), error)
+    if type(failure) is not StepFailedException:  # a class made for this error has no name
+        type(failure).__reduce__ = lambda _: (_as_failed_step, (error, number, steps))  # type: ignore[method-assign, assignment]
     facts = vars(StepFailedException(str(error), number, steps))
     vars(failure).update(facts | vars(error), original=getattr(error, "original", None))
     return failure

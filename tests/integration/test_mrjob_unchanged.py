@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import pickle
 import subprocess
 import sys
 import threading
@@ -222,7 +223,7 @@ def test_a_failure_names_its_step(run):
 
     with pytest.raises(StepFailedException) as raised:
         run(Fails, {"a": b"x\n"})
-    error = raised.value
+    error = pickle.loads(pickle.dumps(raised.value))
     assert (error.step_num, error.num_steps, type(error.original)) == (1, 2, KeyError)
     assert isinstance(error, MapError)
     assert isinstance(error, KeyError)
