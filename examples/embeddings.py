@@ -19,20 +19,18 @@ QUESTION = "What is the weather like at sea?"
 
 
 @per_worker
-def model() -> Any:
+def load() -> tuple[Any, Any]:
+    """Return the model, and the vector of the question."""
     from sentence_transformers import SentenceTransformer  # type: ignore[import-not-found]
 
-    return SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
-
-
-@per_worker
-def question() -> Any:
-    return model().encode(QUESTION)
+    model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
+    return model, model.encode(QUESTION)
 
 
 def similarities(lines: list[str]) -> list[tuple[float, str]]:
     """The model's vectors have length 1, so their product is the cosine of their angle."""
-    scores = model().encode(lines) @ question()
+    model, question = load()
+    scores = model.encode(lines) @ question
     return [(round(float(score), 2), line) for score, line in zip(scores, lines, strict=True)]
 
 

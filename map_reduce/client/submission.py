@@ -462,7 +462,7 @@ class _Submission:
         return Functions(b"", ref, digest, self._imports)
 
 
-def _task_rules(options: Options, avoided: tuple[Member, ...]) -> TaskRules:
+def _task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskRules:
     skip = options.skip
     return TaskRules(
         skips=skip is not None,

@@ -92,6 +92,8 @@ class MRJob:
         known = self.arg_parser._option_string_actions
         own, self._mrjob.foreign_options = split_foreign(args, known)
         self.options = self.arg_parser.parse_intermixed_args(own)
+        for name in ("files", "dirs", "archives"):  # also by the names of their flags
+            vars(self.options).setdefault(name, getattr(self.options, f"upload_{name}"))
         if self.options.help:
             self.arg_parser.print_help()
             sys.exit(0)

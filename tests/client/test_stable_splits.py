@@ -67,6 +67,8 @@ class Cluster:
     def with_retries(self, call):
         return call()
 
+    is_quiet = True
+
     def members(self):
         return (SimpleNamespace(address=""),)
 

@@ -11,7 +11,7 @@ import pytest
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py") if path.stem != "embeddings")
-PIPELINES = ("clean_posts", "join_orders", "keywords", "log_sessions")
+PIPELINES = ("clean_posts", "join_orders", "keywords", "label_reviews", "log_sessions")
 """They take no arguments, and run in the top folder of a clone."""
 
 
