@@ -128,6 +128,7 @@ class NodeStatus(Response, frozen=True):
     cpu: Usage = Usage()  # processors of its machine
     memory: Usage = Usage()  # bytes of its machine, or of its container
     disk: Usage = Usage()  # bytes of the disk that has the least room
+    log: tuple[tuple[float, str], ...] = ()  # its last warnings, after their seconds since 1970
 
 
 class AcceptNodes(NodeRequest, frozen=True):

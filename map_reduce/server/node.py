@@ -157,6 +157,7 @@ class Node:
         workers: already started for a node at this address; the node closes them.
         alone: whether no other node can ever join, as in a user's own process.
         expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
+        log_lines: returns the last lines of its log, for its status.
 
     Raises:
         ConfigError: an address or setting cannot be used, or differs from the ring's.
@@ -174,7 +175,9 @@ class Node:
         workers: NodeWorkers | None = None,
         alone: bool = False,
         expires_at_s: Callable[[], float | None] = lambda: None,
+        log_lines: Callable[[], tuple[tuple[float, str], ...]] = tuple,
     ) -> None:
+        self._log_lines = log_lines
         self.config = config or NodeConfig()
         self.cluster = cluster or ClusterConfig()
         self.stop_requested = threading.Event()
@@ -643,6 +646,7 @@ class Node:
             version=VERSION,
             problems=self._problems(),
             up_s=self._clock.now_s() - self._started_s,
+            log=self._log_lines(),
             nodes_known=len(self._directory.nodes),
             cpu=Usage(round(load.processors_busy, 2), load.processors),
             memory=Usage(load.memory_used_bytes, load.memory_bytes),

@@ -18,6 +18,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.allocator import Allocator
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
 from map_reduce.server.hostnames import AUTO, await_name, expand_seeds, own_host, resolve_own_host
+from map_reduce.server.log_tail import WarningBuffer
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
@@ -74,6 +75,9 @@ def serve(
     config = dataclasses.replace(config, host=own_host(config.host))
     seeds = [seed for seed in expand_seeds(join) if seed != Address(config.host, config.port)]
     with contextlib.ExitStack() as closers:
+        log_tail, library_log = WarningBuffer(), logging.getLogger("map_reduce")
+        library_log.addHandler(log_tail)
+        closers.callback(library_log.removeHandler, log_tail)
         monitoring = _start_monitoring(config)
         if monitoring is not None:
             closers.callback(monitoring.close)
@@ -85,6 +89,7 @@ def serve(
             config=config,
             join=seeds,
             found=found,
+            log_lines=log_tail.lines,
             expires_at_s=lambda: (
                 own_credentials.loaded.ends_at_s
                 if isinstance(own_credentials, Certificates)

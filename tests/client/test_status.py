@@ -31,9 +31,9 @@ def other(value: Any) -> Any:
 
 
 LEFT_OUT = {
-    status_json: {"watched"},
+    status_json: {"watched", "log"},
     status_text: {"block_bytes", "predecessor", "successors", "python", "version"}
-    | {"gpus", "nodes_known"},
+    | {"gpus", "nodes_known", "log"},
 }
 
 

@@ -322,6 +322,7 @@ def _node_view(member: Member, node: NodeStatus | None) -> JsonObject:
         "blocks": node.blocks,
         "bytes": node.block_bytes,
         **usage_fields(node),
+        "log": node.log,
         "version": f"{node.version}, Python {node.python}",
         "jobs": [(line.job_id, line.name, line.progress.phase) for line in mastered[-20:]],
     }

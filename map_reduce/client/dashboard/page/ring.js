@@ -167,7 +167,7 @@ function drawAbout({ ring, chosen }) {
       h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 1 ? ", so they survive if one fails." : "."),
       ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "piece")} of data have too few copies. The nodes are making them.`),
       !ring.copies_known && h("p", {}, "To count the copies in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
-      h("p", { class: "note" }, "Choose a node to see its jobs, and who has copies of its data."),
+      h("p", { class: "note" }, "Choose a node to see its jobs, its last warnings, and who has copies of its data."),
     ];
   }
   const row = (name, ...value) => h("tr", {}, h("th", {}, name), h("td", {}, value));
@@ -179,6 +179,9 @@ function drawAbout({ ring, chosen }) {
       row("stores", node.known ? `${size(node.bytes)}, with copies and temporary data` : "not known"),
       node.version && row("version", node.version),
       node.jobs.length > 0 && row("manages", node.jobs.map(([id, name, phase]) => h("div", {}, h("a", { href: `#/job/${id}` }, user(name)), " ", state(phase))))),
+    node.log && h("h2", {}, "Its last warnings"),
+    node.log?.length === 0 && h("p", { class: "note" }, "Its log has none."),
+    node.log?.map(([at, text]) => h("p", {}, h("span", { class: "note" }, `${new Date(at * 1000).toLocaleString()} `), user(text))),
   ];
 }
 
