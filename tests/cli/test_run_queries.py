@@ -120,7 +120,8 @@ def test_a_preview_does_not_wait_for_the_end_of_a_pipe(shell):
     writer.start()
     assert shell("endless --where 'row[\"n\"] > 8' --key k --head 2") == "b\nb\n"
     writer.join(60)
-    assert not (ended or writer.is_alive())
+    assert not ended
+    assert not writer.is_alive()
 
 
 def test_the_cache_tells_expressions_apart(shell):
