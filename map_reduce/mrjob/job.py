@@ -230,10 +230,10 @@ class MRJob:
             return None
 
     def increment_counter(
-        self, group: str, counter: str | None = None, amount: int = 1, *, counter_name: Any = None
+        self, group: str, counter_name: Any = None, amount: int = 1, *, counter: Any = None
     ) -> None:
         """Add to a counter, and start the task's time limit again. ``runner.counters()`` has the
-        totals, by group and name. ``counter_name`` is another name for ``counter``."""
+        totals, by group and name. ``counter`` is mrjob's name for ``counter_name``."""
         counter_name = counter if counter_name is None else counter_name
         if not isinstance(amount, int):
             raise TypeError(f"a counter accepts only whole numbers, not {amount!r}")

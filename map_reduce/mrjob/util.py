@@ -38,9 +38,9 @@ def cmd_line(args: Iterable[Any]) -> str:
     return shlex.join(map(str, args))
 
 
-def shlex_split(s: str) -> list[str]:
-    """Split a command into its words."""
-    return shlex.split(s)
+def shlex_split(text: str = "", *, s: str | None = None) -> list[str]:
+    """Split a command into its words. ``s`` is mrjob's name for ``text``."""
+    return shlex.split(text if s is None else s)
 
 
 def file_ext(filename: str) -> str:

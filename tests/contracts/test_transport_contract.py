@@ -16,6 +16,7 @@ from map_reduce.errors import ConfigError, NotListening, PortTakenError, Protoco
 from map_reduce.messages import (
     MESSAGES,
     BlockRef,
+    CancelJob,
     Done,
     GetNode,
     GetPiece,
@@ -50,6 +51,9 @@ def test_every_message_arrives_as_request_and_as_reply(world: World, kind: type[
     _, address = world.node(echo)
     body = sample(kind)
     reply = world.transport().call(address, ask(body), PATIENCE_S)
+    if isinstance(body, CancelJob):  # the receiver says who has sent it
+        assert reply.by in ("", "node")
+        body = CancelJob(body.job_id, reply.by)
     assert reply == body
     assert type(reply) is kind
     assert seen == [ask(body)]

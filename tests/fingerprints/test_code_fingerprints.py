@@ -224,7 +224,9 @@ def test_only_the_environment_variables_that_the_code_names_count(run, monkeypat
     assert change == "the environment variable MODEL has changed"
 
 
-@pytest.mark.parametrize("script", ["import lib\nf = lib.g", "def f():\n import lib"])
+@pytest.mark.parametrize(
+    "script", ["import sample_lib\nf = sample_lib.g", "def f():\n import sample_lib"]
+)
 def test_the_versions_of_packages_and_of_their_requirements_count(
     run, tmp_path, monkeypatch, script
 ):
@@ -234,17 +236,17 @@ def test_the_versions_of_packages_and_of_their_requirements_count(
             record = site / f"{project}-{release}.dist-info"
             record.mkdir(parents=True)
             (record / "METADATA").write_text(f"Version: {release}\nRequires-Dist: Base>=1\n")
-            (record / "RECORD").write_text("lib.py,,\n" if project == "the_lib" else "")
+            (record / "RECORD").write_text("sample_lib.py,,\n" if project == "the_lib" else "")
             if direct:
                 (record / "direct_url.json").write_text("{}")
-        (site / "lib.py").write_text(code)
+        (site / "sample_lib.py").write_text(code)
         with monkeypatch.context() as patch:
             patch.syspath_prepend(site)
             importlib.invalidate_caches()
             try:
-                return run(script).parts["the package lib"]
+                return run(script).parts["the package sample_lib"]
             finally:
-                sys.modules.pop("lib", None)
+                sys.modules.pop("sample_lib", None)
 
     assert install(0, "1", "1") == install(1, "1", "1")
     others = [install(2, "1", "1"), install(3, "2", "1"), install(4, "1", "2")]
