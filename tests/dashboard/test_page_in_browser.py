@@ -22,6 +22,7 @@ from map_reduce.client.dashboard.views import large_ring_view
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, JobCancelledError
 from map_reduce.job import Options
+from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.session.local_cluster import LocalCluster
 
@@ -293,6 +294,22 @@ class ManyNodes:
     def answer(self, question: str) -> Any:
         silent = {self.members[0]: f"{self.members[0]} does not answer"}
         return {**large_ring_view(self.members, {}, silent, 5), "where": question}
+
+
+class WarningNode(ManyNodes):
+    """Answers the page with a ring whose second node has logged a warning."""
+
+    def answer(self, question: str) -> Any:
+        log = ((1e9, "the disk <b>is</b> slow"),)
+        node = NodeStatus(self.members[1], 1, 2, 0, 0, 0, (), None, (), "3", "1", log=log)
+        return {**large_ring_view(self.members, {node.member: node}, {}, 5), "where": question}
+
+
+def test_a_chosen_node_shows_its_last_warnings_as_text(browser: Any) -> None:
+    source = WarningNode(3)
+    with closing(DashboardServer(source)) as shown, opened(browser, f"{shown.link()}/ring") as page:
+        page.locator("tbody").get_by_role("link", name=str(source.members[1].address)).click()
+        page.get_by_text("the disk <b>is</b> slow").wait_for()
 
 
 def test_a_large_ring_is_drawn_as_a_whole(browser: Any) -> None:
