@@ -98,6 +98,7 @@ class Session:
         self.flags = ""
         """The flags from :func:`flags_for` for this cluster."""
         self.is_quiet = False
+        self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
         """What the user was told about input files; nothing is told if ``is_quiet``."""
         self.certificate_name = ""

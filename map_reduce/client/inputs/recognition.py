@@ -83,13 +83,14 @@ def recognise(
 
 
 def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields]) -> str:
-    """Return one decimal mark for the values of several functions, and tell the user."""
+    """Return one decimal mark for the values of several functions. The user is told of it in
+    the line of the next :func:`recognise`."""
     if files.format.rows.kind not in _SAMPLED_KINDS:
         return UNKNOWN
     samples = [*_sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
     marks = {_choose_mark(samples, fields, findings) for fields in columns} - {UNKNOWN}
-    _tell(access, findings)
+    access.untold_findings |= findings
     return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
 
 
@@ -110,7 +111,8 @@ def _describe(
 
 
 def _tell(access: Session | None, findings: dict[str, str]) -> None:
-    if access is not None and findings:
+    if access is not None and (findings := access.untold_findings | findings):
+        access.untold_findings = {}
         first, *others = dict.fromkeys(findings.values())
         tell_recognised(access, first, findings, has_others=bool(others))
 
