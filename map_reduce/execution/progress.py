@@ -80,6 +80,7 @@ class ProgressTracker:
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
+        is_preempted: whether another job needs the slot, so that records are to be given back.
         has_told_origin: whether the job's functions have asked where a record comes from.
         partitions_left: how many partitions with keys follow the one that is being reduced.
         is_alive: whether the job's functions have given a sign of life since the last report.
@@ -96,6 +97,7 @@ class ProgressTracker:
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none
         self.is_stopped = False
+        self.is_preempted = False
         self.has_told_origin = False
         self.partitions_left = 0
         self.is_alive = False

@@ -1,11 +1,12 @@
-"""Lets a slow map task give its remaining records to other workers.
+"""Lets a map task give its remaining records to other workers.
 
 The mapping thread takes records from an iterator in C. If the records are slow
-(``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun:
-it takes all that are left from the same iterator, in one call into C code that nothing can
-interrupt. So each record is taken by exactly one of the two threads, and the records given back are
-the last ones. The mapping thread then sees the end of its range, and of its input. A lock guards
-all other shared data; it is taken once for each range of records.
+(``jobs/scheduling/scheduler.py``), or another job needs the slot (``workers/pool/fair_queue.py``),
+the watching thread can *give back* those that have not begun: it takes all that are left from the
+same iterator, in one call into C code that nothing can interrupt. So each record is taken by
+exactly one of the two threads, and the records given back are the last ones. The mapping thread
+then sees the end of its range, and of its input. A lock guards all other shared data; it is taken
+once for each range of records.
 """
 
 from __future__ import annotations
@@ -30,6 +31,10 @@ STUCK_S = 0.1
 
 REST_S_MIN = 0.05
 """Less work than this is not worth giving to another worker."""
+
+CHEAP_READING_S = 1.0
+"""The next attempt has to read the split up to its first record again. If that takes longer than
+this, and longer than the mapping has taken, a preempted attempt goes on."""
 
 
 class _BatchPosition(NamedTuple):
@@ -106,6 +111,10 @@ class RecordWindow:
     Args:
         patience_s: the average time for a record; slower ones are given back.
         size_bytes: the size of the split.
+
+    Attributes:
+        begun_before: the records before this one have begun, or can begin, before the mapping
+            thread takes them (``calls/dispatcher.py``). They are not given back.
     """
 
     def __init__(
@@ -117,6 +126,7 @@ class RecordWindow:
     ) -> None:
         self.rest: Rest | None = None  # what was given back
         self.has_ended_early = False
+        self.begun_before: float = 0
         self._first = first
         self._last = last
         self._patience_s = patience_s
@@ -130,6 +140,7 @@ class RecordWindow:
         self._start_s = 0.0  # when its first record began
         self._since_s: float | None = None  # since when it is mapped; None while more is read
         self._spent_s = 0.0  # time spent on mapping before that
+        self._reading_s = 0.0  # time spent on reading in this pass
         self._last_check = 0, 0.0  # records begun at the last check, and since when
         self._piece_s = math.inf
         self._bytes_before = 0  # that earlier pieces of the attempt have read
@@ -156,7 +167,7 @@ class RecordWindow:
         self.close()
         self.has_ended_early = self._is_cut = False
         number = bytes_in = 0
-        for batch in batches:
+        for batch in self._timed(batches):
             if self._last is not None and number >= self._last:
                 return  # one batch late, so that the reader of the batches also sees their end
             read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in)
@@ -173,6 +184,13 @@ class RecordWindow:
                 if self._is_cut:
                     return  # the next piece goes on with this batch
                 start = cut
+
+    def _timed(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        self._reading_s, since_s = 0.0, time.monotonic()
+        for batch in batches:
+            self._reading_s += time.monotonic() - since_s
+            yield batch
+            since_s = time.monotonic()
 
     def _cut(self, batch: Batch, read: _BatchPosition, start: int, end: int) -> Batch:
         if (start, end) == (0, read.records) and not self._first_bytes:
@@ -278,16 +296,21 @@ class RecordWindow:
         with self._lock:
             self._part = self._since_s = None
 
-    def give_back(self, now_s: float) -> Rest | None:
+    def give_back(self, now_s: float, *, is_preempted: bool = False) -> Rest | None:
         """Give back the records that have not begun, if that is worthwhile. Returns them.
 
         Never does so while more is read, however long that takes: others would have to read it too.
+
+        Args:
+            is_preempted: give them back however fast they are, unless the window must keep them.
         """
         with self._lock:
             part = self._part
             if part is None or self._since_s is None:
                 return None
             read, taken = part.read, part.start + len(part.batch.values) - length_hint(self._left)
+            if read.number + taken < self.begun_before:
+                return None
             started = read.number + taken - self._first
             end = part.end if self._last is None else min(part.end, self._last - read.number)
             left = end - taken + self._estimate_unread(read)
@@ -297,7 +320,11 @@ class RecordWindow:
                 self._spent_s + now_s - self._since_s,
                 now_s - self._last_check[1],
             )
-            if not should_give_back(spent_s, started, left, self._patience_s, current_record_s):
+            patience_s = self._patience_s
+            is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
+            if is_preempted and is_cheap and math.isfinite(patience_s):
+                patience_s = 0.0
+            if not should_give_back(spent_s, started, left, patience_s, current_record_s):
                 return None
             taken = self._take_unbegun(part)
             self.rest = Rest(
@@ -311,7 +338,9 @@ class RecordWindow:
 
     def _estimate_unread(self, read: _BatchPosition) -> float:
         """About how many unread records follow within the extent."""
-        if self._last is not None or not read.bytes_in:
+        if self._last is not None:
+            return max(0, self._last - read.number - read.records)
+        if not read.bytes_in:
             return 0.0
         each_bytes = read.bytes_in / (read.number + read.records)
         return max(0, self._size_bytes - read.bytes_in) / each_bytes

@@ -65,6 +65,12 @@ class Recall(_Frame, frozen=True):
     number: int
 
 
+class Preempt(_Frame, frozen=True):
+    """Give back the records that this attempt has not begun: another job needs its slot."""
+
+    number: int
+
+
 class SetAllowance(_Frame, frozen=True):
     """The allowance of an attempt. The first one comes just before its Run."""
 
@@ -169,7 +175,7 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | SetAllowance | CleanUp
+ToWorker = Run | Recall | Preempt | SetAllowance | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
 FromWorker = _AboutValues | Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)

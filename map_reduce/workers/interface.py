@@ -4,6 +4,7 @@ Like the modules of ``messages``, this has no ``from __future__ import annotatio
 ``messages/base.py``.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -16,11 +17,13 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
     AttemptId,
     CheckWork,
+    MapWork,
     Outcome,
     Rest,
     Running,
     SampleWork,
     StartAttempt,
+    WholeWork,
     WrittenLine,
 )
 
@@ -106,6 +109,7 @@ class Assignment(msgspec.Struct, eq=False):
     calls: "CallLink | None" = None
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False
+    is_preempted: bool = False  # another job needs its slot
     records: int = 0
     bytes_in: int = 0
     current: str = ""
@@ -126,6 +130,12 @@ class Assignment(msgspec.Struct, eq=False):
         """Whether its process must run nothing afterwards. A sample is mapped by the job's
         functions, which may have kept data about it."""
         return isinstance(self.order.work, SampleWork)
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether its master takes back the records that it has not begun."""
+        work = self.order.work
+        return isinstance(work, MapWork | WholeWork) and math.isfinite(work.patience_s)
 
     def folder(self, scratch: Path) -> Path:
         """The folder of a process whose first attempt this is. Deleted after the process."""

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from sequential import comparable, run_sequentially
+from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobError, JobLostError, UserCodeError
@@ -192,15 +193,6 @@ def slowly(key, value):
 
 def ids(server):
     return {info.id for info in server.jobs()}
-
-
-def eventually(call):
-    pause = threading.Event()
-    for _ in range(WAIT_S * 100):
-        if call():
-            return
-        pause.wait(0.01)
-    raise AssertionError("it does not happen")
 
 
 def test_the_failure_of_a_first_job_is_raised_when_the_second_is_started(server):

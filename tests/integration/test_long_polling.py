@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from memory_ring import MemoryRing
+from waiting import eventually
 
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
@@ -250,15 +251,6 @@ def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
     finally:
         gate.touch()
         ring.close()
-
-
-def eventually(holds: Callable[[], Any]) -> None:
-    pause = threading.Event()
-    for _ in range(int(WAIT_S / 0.01)):
-        if holds():
-            return
-        pause.wait(0.01)
-    pytest.fail("it did not come about")
 
 
 @pytest.mark.slow

@@ -1,10 +1,10 @@
 """Nodes with data folders are killed, and go on with their jobs from the outputs on their disks."""
 
 import threading
-import time
 from collections import Counter
 
 import pytest
+from waiting import eventually
 
 from map_reduce import counter
 from map_reduce.testing import ChaosCluster
@@ -15,13 +15,6 @@ pytestmark = pytest.mark.long
 WAIT_S = 60
 ITEMS = list(range(120))
 EXPECTED = {key: ITEMS[key::5] for key in range(5)}
-
-
-def eventually(call):
-    deadline_s, pause = time.monotonic() + WAIT_S, threading.Event()
-    while not call():
-        assert time.monotonic() < deadline_s, "it does not happen"
-        pause.wait(0.01)
 
 
 def start_until_reduce(server, folder):

@@ -10,6 +10,7 @@ import threading
 from contextlib import contextmanager
 
 import pytest
+from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, JobCancelledError, JobLostError
@@ -38,15 +39,6 @@ def client_of(cluster, job_id=None, but=()):
 def master_of(cluster, job):
     address = eventually(lambda: job.master)
     return next(node for node in cluster.nodes if str(node.address) == address)
-
-
-def eventually(call, seconds=WAIT_S):
-    pause = threading.Event()
-    for _ in range(int(seconds / 0.01)):
-        if result := call():
-            return result
-        pause.wait(0.01)
-    raise AssertionError("it does not happen")
 
 
 def kill(node):

@@ -7,10 +7,9 @@ import random
 import signal
 import subprocess
 import sys
-import threading
-import time
 
 import pytest
+from waiting import eventually
 
 from map_reduce import counter, reducers
 from map_reduce.errors import JobCancelledError
@@ -37,14 +36,6 @@ def cluster():
 def server(cluster):
     with cluster.server() as client:
         yield client
-
-
-def eventually(call):
-    deadline_s, pause = time.monotonic() + WAIT_S, threading.Event()
-    while not (result := call()):
-        assert time.monotonic() < deadline_s, "it does not happen"
-        pause.wait(0.01)
-    return result
 
 
 class Gate:

@@ -97,6 +97,8 @@ class AttemptCalls:
             (self._order.attempt.job_id, self._order.attempt.stage), is_serial=self._is_serial
         )
         divert_streams()
+        if not self._is_serial:
+            self._tracker.window.begun_before = math.inf
         with ExitStack() as stack:
             restore = partial(self._restore, self._open_journals(stack))
             dispatcher, loop = self._create_dispatcher(), get_event_loop()

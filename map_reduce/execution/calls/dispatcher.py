@@ -6,6 +6,9 @@
 
 A record counts against the allowance until it has an outcome. So if a service fails, its records
 wait, and no further ones are begun.
+
+If the attempt is preempted, no further record is admitted ahead of the map loop. When that has
+caught up, the rest is given back as in any attempt (``work_stealing.py``).
 """
 
 from __future__ import annotations
@@ -85,7 +88,7 @@ class Dispatcher:
     def status(self) -> CallStatus:
         allowance = self._allowance[0]  # first: the numbers that follow must not be older
         admitted = len(self._admitted)
-        can_admit = self._is_admitting and not self._buffer.is_full
+        can_admit = self._is_admitting and not self._buffer.is_closed
         return CallStatus(
             allowance,
             admitted=admitted,
@@ -118,6 +121,8 @@ class Dispatcher:
         try:
             while not self._is_ending:
                 self._allowance = self._tracker.allowance or self._allowance
+                if upcoming is not None and self._tracker.is_preempted:
+                    self._drain(upcoming)
                 for _ in range(RECORDS_PER_ROUND):
                     if upcoming is None or not self._can_admit(upcoming):
                         break
@@ -138,6 +143,10 @@ class Dispatcher:
             for task in self._admitted:
                 task.cancel()
             self._journal.flush()
+
+    def _drain(self, upcoming: RecordCall) -> None:
+        self._buffer.is_draining = True
+        self._tracker.window.begun_before = upcoming.number
 
     async def _await_change(self) -> None:
         timer = asyncio.get_running_loop().call_later(CHECK_S, self.wake)

@@ -16,12 +16,14 @@ class ReorderBuffer:
 
     Attributes:
         ahead_from: calls for this record and later ones can run before the map loop needs them.
+        is_draining: whether none can any more, since the attempt gives its records back.
         is_awaited: whether the map loop waits.
         on_room: called when a record may have got room.
     """
 
     def __init__(self, ahead_from: float) -> None:
         self.ahead_from = ahead_from
+        self.is_draining = False
         self.is_awaited = False
         self.on_room: Callable[[], object] = lambda: None
         self._changed = threading.Condition()
@@ -31,12 +33,13 @@ class ReorderBuffer:
         self._error: BaseException | None = None
 
     @property
-    def is_full(self) -> bool:
-        return self._size_bytes >= BUFFER_BYTES_MAX
+    def is_closed(self) -> bool:
+        """Whether it has room only for the record that the map loop needs."""
+        return self.is_draining or self._size_bytes >= BUFFER_BYTES_MAX
 
     def has_room_for(self, number: int) -> bool:
         """Whether the calls for a record can begin."""
-        return number <= self._needed or (self._needed >= self.ahead_from and not self.is_full)
+        return number <= self._needed or (self._needed >= self.ahead_from and not self.is_closed)
 
     def put(self, call: RecordCall) -> None:
         with self._changed:
@@ -55,7 +58,7 @@ class ReorderBuffer:
     def take(self, number: int) -> RecordCall:
         """Wait for the outcome of a record. Raises the error of :meth:`fail`."""
         with self._changed:
-            is_held_back = self.is_full or self._needed < self.ahead_from
+            is_held_back = self.is_closed or self._needed < self.ahead_from
             self._needed = number
             if is_held_back:
                 self.on_room()

@@ -66,7 +66,7 @@ class CallStage:
         return min(slots, self.limits.concurrency or slots)
 
     def divide_tasks(self) -> None:
-        """Divide the tasks that have not begun, if their attempts will give nothing back."""
+        """Divide the tasks that have not begun, if slow calls will not divide them."""
         if self.limits.concurrency:
             divide_among_lanes(self._ledger, max(1, self._lanes))
 

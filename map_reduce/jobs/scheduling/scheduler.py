@@ -24,13 +24,14 @@ The rules:
     other: each starts with its master's node if that has a free slot, otherwise with any node, and
     a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
     since each needs all of them.
-3.  **Divide.** If input records are slow, an attempt gives back those that it has not begun. Its
-    task keeps the others, and the rest waits as a new task. Each node is given only as much of it
-    as lets all nodes end at about the same time (``task_sizer.py``). Other attempts at the task
-    would do more than it has now, and are stopped. A task that was committed once is never divided
-    again, so the ledger's entries for neighbours never overlap. If keys are slow and slots are
-    free, the reduce starts over with more tasks, as long as none of its tasks has ended. If
-    nothing may start twice (rule 8), there are some for each slot from the start.
+3.  **Divide.** If input records are slow, or its node preempts it, an attempt gives back those that
+    it has not begun. Its task keeps the others, and the rest waits as a new task. Of slow records,
+    each node is given only as many as let all nodes end at about the same time (``task_sizer.py``).
+    Other attempts at the task would do more than it has now, and are stopped. A task that was
+    committed once is never divided again, so the ledger's entries for neighbours never overlap. If
+    keys are slow and slots are free, the reduce starts over with more tasks, as long as none of
+    its tasks has ended. If nothing may start twice (rule 8), there are some for each slot from the
+    start.
 4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
     in flight (repeated, late or given up) are ignored. Results that count are written to the job's
     ledger in the ring in batches (``commits.py``), before other nodes can
@@ -508,9 +509,7 @@ class JobScheduler:
         """How slow input records can be before an attempt gives some back: rule 3."""
         if not isinstance(task, MapTask) or task.settled or task.attempts:
             return math.inf
-        if not self.ledger.stage.records_at_a_time or (
-            self.calls and self.calls.limits.concurrency
-        ):
+        if not self.ledger.stage.records_at_a_time:
             return math.inf
         if self.ledger.is_divided and not self.ledger.room_for_parts(task):
             return math.inf
@@ -557,7 +556,8 @@ class JobScheduler:
         begun = rest.first - task.first
         left = self.ledger.part(task, rest.first, rest.kept_bytes)
         attempt.size_bytes = task.size_bytes
-        self.task_sizer.given_back(rest.record_s, rest.read_s)
+        if self.calls is None or not self.calls.limits.concurrency:  # its tasks stay long
+            self.task_sizer.given_back(rest.record_s, rest.read_s)
         if left.end is None and rest.known > rest.first:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             beyond = self.ledger.part(left, rest.known, known_bytes)

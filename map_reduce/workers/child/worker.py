@@ -76,6 +76,7 @@ from map_reduce.workers.frames import (
     FromWorker,
     GaveBack,
     Imported,
+    Preempt,
     Ready,
     Recall,
     Recalled,
@@ -153,6 +154,7 @@ class WorkerProcess:
         self._waiting: dict[int, list[Run]] = {}
         self._trackers: dict[int, ProgressTracker] = {}  # of attempts with allowances, to their end
         self._running: Run | None = None
+        self._preempted = -1  # the number of the last attempt that was preempted
         self._tracker = ProgressTracker()
         self._watch = TimeSampler()
         self._memory_limit = MemoryBound(0)
@@ -308,10 +310,9 @@ class WorkerProcess:
             tracker, run = self._tracker, self._running  # in this order: never the next attempt's
             if run is not None:
                 self._watch.sample(get_thread_frame(self._main), now_s)
-                rest = tracker.window.give_back(now_s) or self._request_more_reducers(
-                    tracker, now_s
-                )
-                if rest is not None:
+                tracker.is_preempted = run.number == self._preempted
+                rest = tracker.window.give_back(now_s, is_preempted=tracker.is_preempted)
+                if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:
                     self._connection.send(GaveBack(run.number, rest))
                 tracker.window.end_piece_if_due(now_s)
             if events:
@@ -339,6 +340,8 @@ class WorkerProcess:
         elif isinstance(message, CleanUp):
             self._must_clean_up = self._tracker.is_stopped = True
             signal.pthread_kill(self._main, CLEAN_UP_SIGNAL)
+        elif isinstance(message, Preempt):
+            self._preempted = message.number
         elif isinstance(message, Recall):
             given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:

@@ -1,15 +1,21 @@
 """Shares the slots of a node fairly among jobs.
 
-A job with many tasks must not delay a job with few. So the next task is from the job that has the
-fewest slots now; among equals, from the one whose tasks have used the least time; among equals,
-from the one that has waited longest. Slots and time are divided by the job's weight. A new job
-starts level with the one that has used least: it gets its share from now on, not for the past.
+While tasks are short, it is enough to choose well when a slot comes free. The next task is from the
+job that has the fewest slots for its weight; among equals, from the one that has used the least
+time; among equals, from the one that has waited longest. A new job starts level with the one that
+has used least: it gets its share from now on, not for the past.
+
+Long tasks free no slots, and GPUs are slow to change hands. Then the division of ``slot_shares.py``
+is enforced (``docs/decisions/0043-preemption-and-extra-slots.md``):
+
+1. A job that has fewer slots than it should is *owed* the next free slot, and GPUs for it. Between
+   two of its tasks, these stay free rather than go to a long task.
+2. If long tasks have its slots, it runs beside them in extra slots.
+3. If that lasts, or cannot be done, those tasks are *preempted*: they end after their current
+   record, and give the others back to their master.
 
 A task waits even beside a free slot if its job has as many workers as it allows, or if running
 tasks have the GPUs that it needs.
-
-Tasks are never interrupted. If long ones keep a job from its share, it is *owed* a slot, and runs
-in an extra one until they end (``docs/decisions/0043-extra-slots.md``).
 """
 
 from __future__ import annotations
@@ -18,40 +24,26 @@ import math
 from collections import deque
 from collections.abc import Callable
 
-import msgspec
-
 from map_reduce.workers.interface import Assignment, JobKey
+from map_reduce.workers.pool.slot_shares import (
+    NEXT_TASK_S,
+    JobShare,
+    compete_for_gpus,
+    divide_slots,
+)
 
 TIME_SLICE_S = 0.05
 """How much more time than others a job can use, divided by its weight, before a slot changes to
 another job: that needs another process."""
 
-GPU_TIME_SLICE_S = 300.0
-"""The same between two jobs that need GPUs: a change can mean that a model is loaded again."""
-
-
-LONG_TASK_S = 1.0
-"""Other jobs do not wait for the end of a task that has run for this long."""
-
 NEW_JOB_WAIT_S = 0.25
 """A job gets no extra slot earlier: its master may still move its task to a node with room."""
 
+PREEMPT_AFTER_S = 1.0
+"""How long a job can have more than its share. A small job beside it has ended by then."""
 
-class _Share(msgspec.Struct):
-    """The share of one job, as long as it has tasks that wait or run."""
-
-    used_s: float
-    weight: float = 1.0
-    since_s: float = 0.0
-    waiting: deque[Assignment] = msgspec.field(default_factory=deque)
-    running: dict[Assignment, float] = msgspec.field(default_factory=dict)  # since when
-    ahead: set[Assignment] = msgspec.field(
-        default_factory=set
-    )  # taken from the queue, but not running yet
-
-    @property
-    def is_idle(self) -> bool:
-        return not (self.waiting or self.running or self.ahead)
+RETURN_S_MAX = 60.0
+"""A job that was preempted and has no task left here is not new if it returns within this time."""
 
 
 class FairQueue:
@@ -60,7 +52,7 @@ class FairQueue:
     Args:
         now_s: monotonic seconds.
         gpus: how many the node has.
-        slots: how many tasks can run, besides those of jobs that are owed a slot.
+        slots: how many tasks can run, besides those in extra slots.
         extra_slots_max: how many of these can run. The last is for a job that has no slot.
     """
 
@@ -75,7 +67,9 @@ class FairQueue:
         self._extra_slots_max = extra_slots_max
         self._gpus = gpus
         self._now_s = now_s
-        self._shares: dict[JobKey, _Share] = {}
+        self._shares: dict[JobKey, JobShare] = {}
+        self._absent: dict[JobKey, tuple[JobShare, float]] = {}  # preempted jobs; since when
+        self._enforces_shares = False
 
     def __len__(self) -> int:
         return sum(len(share.waiting) for share in self._shares.values())
@@ -87,27 +81,58 @@ class FairQueue:
 
     @property
     def is_contested(self) -> bool:
-        """Whether tasks wait while several jobs are here."""
-        return len(self._shares) > 1 and len(self) > 0
+        """Whether several jobs are here, and tasks wait or run in extra slots. As long as that is
+        so, call :meth:`rebalance` several times a second."""
+        return len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots)
+
+    def rebalance(self) -> list[Assignment]:
+        """Divide the slots anew. Returns the tasks that are preempted from now on."""
+        self._forget_idle()
+        now_s, shares = self._now_s(), [*self._shares.values()]
+        divided = divide_slots(shares, self._slots, self._gpus, now_s)
+        for share, slots in zip(shares, divided, strict=True):
+            is_over = len(shares) > 1 and len(share.running) > slots
+            share.slots = slots
+            share.over_since_s = min(share.over_since_s, now_s) if is_over else math.inf
+        self._enforces_shares = (
+            self._count_blocked_slots(now_s) > 0
+            or compete_for_gpus(shares)
+            or any(share.was_preempted for share in shares)
+        )
+        overdue = [share for share in shares if now_s - share.over_since_s >= PREEMPT_AFTER_S]
+        return [task for share in overdue for task in _preempt(share, now_s)]
 
     def put(self, task: Assignment) -> None:
         """Add a task that waits for a slot."""
-        self._get_share(task).waiting.append(task)
+        self._receive(task).waiting.append(task)
 
     def has_room(self, job: JobKey) -> bool:
-        """Whether the job's limits allow another of its tasks to run."""
-        if not job.is_limited:
-            return True
+        """Whether the job's limits and the shares of others allow another of its tasks to run."""
         share = self._shares.get(job)
         if share is not None and 0 < job.workers_max <= len(share.running):
             return False
-        taken = sum(other.gpus * len(share.running) for other, share in self._shares.items())
-        return taken + job.gpus <= self._gpus
+        if share is not None and self._enforces_shares and not self._is_short(share):
+            is_slow = share.was_preempted or share.long_tasks(self._now_s())
+            kept = sum(other.slots_missing for other in self._shares.values())
+            if is_slow and self.running + kept >= self._slots:
+                return False
+        return not job.gpus or job.gpus <= self._count_free_gpus(share)
+
+    def _count_free_gpus(self, taker: JobShare | None) -> int:
+        """How many GPUs no task has. Those kept for a job's share are free only for such a job."""
+        shares = self._shares.values()
+        taken = sum(share.job.gpus * len(share.running) for share in shares)
+        if self._enforces_shares and not (taker is not None and self._is_short(taker)):
+            taken += sum(share.job.gpus * share.slots_missing for share in shares)
+        return self._gpus - taken
 
     def begin(self, task: Assignment) -> None:
         """Note that a task gets a slot without having waited, or after it was taken ahead."""
         share = self._get_share(task)
-        share.ahead.discard(task)
+        if task in share.ahead:
+            share.ahead.remove(task)
+        else:
+            self._receive(task)
         share.running[task] = self._now_s()
 
     def take(
@@ -124,7 +149,8 @@ class FairQueue:
         if self.running < self._slots:
             share = self._share_to_continue(last, now_s) or self._next_share(now_s)
         else:
-            share = next((owed for owed in self._owed(now_s) if fits(owed.waiting[0])), None)
+            owed = self._owed_extra_slots(now_s)
+            share = next((share for share in owed if fits(share.waiting[0])), None)
         if share is None:
             return None
         task = share.waiting.popleft()
@@ -136,7 +162,7 @@ class FairQueue:
         another job's turn. Then call :meth:`begin` or :meth:`put_back` for the task."""
         if self.running > self._slots:
             return None
-        share = self._share_to_continue(job, self._now_s())
+        share = self._share_to_continue(job, self._now_s(), ending=1)
         if share is None:
             return None
         task = share.waiting.popleft()
@@ -156,8 +182,10 @@ class FairQueue:
 
     def end(self, task: Assignment) -> None:
         """Note that a task has left its slot."""
-        share = self._shares[task.job]
-        share.used_s += self._now_s() - share.running.pop(task)
+        share, now_s = self._shares[task.job], self._now_s()
+        share.ended_s += now_s - share.running.pop(task)
+        if self._enforces_shares and share.ended_s >= NEXT_TASK_S:  # a tiny job keeps no slot
+            share.unreplaced.append(now_s)
         self._forget_idle()
 
     def drop(self, unwanted: Callable[[Assignment], bool]) -> None:
@@ -166,74 +194,108 @@ class FairQueue:
             share.waiting = deque(task for task in share.waiting if not unwanted(task))
         self._forget_idle()
 
-    def _share_to_continue(self, job: JobKey | None, now_s: float) -> _Share | None:
-        """The share of a slot's job, if the slot should continue with it."""
+    def _share_to_continue(
+        self, job: JobKey | None, now_s: float, ending: int = 0
+    ) -> JobShare | None:
+        """The share of a slot's job, if the slot should continue with it. ``ending``: how many of
+        its running tasks will have ended by then."""
         share = None if job is None else self._shares.get(job)
         if share is None or not share.waiting:
             return None
         if len(self._shares) == 1:
             return share
-        other = self._next_share(now_s)
-        if other is None:
+        if self._enforces_shares and len(share.running) - ending < share.slots:
             return share
-        need_gpus = share.waiting[0].job.gpus and other.waiting[0].job.gpus
-        slice_s = GPU_TIME_SLICE_S if need_gpus else TIME_SLICE_S
-        has_used_its_slice = self._used_s(share, now_s) - self._used_s(other, now_s) > slice_s
-        return None if has_used_its_slice else share
+        if self._enforces_shares and any(other.slots_missing for other in self._shares.values()):
+            return None
+        other = self._next_share(now_s)
+        if other is None or compete_for_gpus([share, other]):
+            return share
+        return None if share.used_s(now_s) - other.used_s(now_s) > TIME_SLICE_S else share
 
-    def _next_share(self, now_s: float) -> _Share | None:
+    def _next_share(self, now_s: float) -> JobShare | None:
         ready = [
             share for job, share in self._shares.items() if share.waiting and self.has_room(job)
         ]
-        return min(ready, key=lambda share: self._rank(share, now_s)) if ready else None
+        owed = [share for share in self._owed() if share in ready]
+        return next(iter(self._in_turn(owed or ready, now_s)), None)
 
-    def _owed(self, now_s: float) -> list[_Share]:
+    def _in_turn(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
+        """Sort jobs that wait. One without a slot comes first, unless it has used the most time."""
+        if len(shares) < 2:
+            return shares
+        used_s = {share: share.used_s(now_s) for share in shares}
+        most_s = max(used_s.values())
+
+        def rank(share: JobShare) -> tuple[float, float, int]:
+            is_due = not share.running and (used_s[share] < most_s or not share.ended_s)
+            quotient = 0.0 if is_due else share.quotient(len(share.running))
+            return quotient, used_s[share], share.waiting[0].number
+
+        return sorted(shares, key=rank)
+
+    def _owed(self) -> list[JobShare]:
+        return [share for share in self._shares.values() if share.waiting and self._is_short(share)]
+
+    def _is_short(self, share: JobShare) -> bool:
+        return self._enforces_shares and share.slots_missing > 0
+
+    def _owed_extra_slots(self, now_s: float) -> list[JobShare]:
         """The jobs that may have an extra slot now, in the order of their turns."""
-        shares, extra = self._shares, self.running - self._slots
-        if len(shares) < 2 or extra >= self._extra_slots_max:
+        extra, owed = self.running - self._slots, self._owed()
+        if not owed or extra >= self._count_blocked_slots(now_s):
             return []
-        per_weight = self._slots / sum(share.weight for share in shares.values())
-        long_tasks = {  # of the jobs that have more than their share
-            job: sum(now_s - since_s >= LONG_TASK_S for since_s in share.running.values())
-            for job, share in shares.items()
-            if len(share.running) > per_weight * share.weight
-        }
-        blocked = sum(long_tasks.values())
+        ready = [
+            share
+            for share in owed
+            if now_s - share.since_s >= NEW_JOB_WAIT_S
+            and extra < self._extra_slots_max - bool(share.running)
+            and self.has_room(share.job)
+        ]
+        return self._in_turn(ready, now_s)
 
-        def is_owed(job: JobKey, share: _Share) -> bool:
-            if not (blocked and share.waiting and self.has_room(job)):
-                return False
-            if not share.running:
-                return now_s - share.since_s >= NEW_JOB_WAIT_S
-            is_short = len(share.running) + 0.5 < per_weight * share.weight
-            return is_short and extra < min(blocked, self._extra_slots_max - 1)
+    def _count_blocked_slots(self, now_s: float) -> int:
+        """How many slots have long tasks of jobs that should not have these slots."""
+        return sum(
+            min(len(share.long_tasks(now_s)), len(share.running) - share.slots)
+            for share in self._shares.values()
+            if len(share.running) > share.slots
+        )
 
-        owed = [share for job, share in shares.items() if is_owed(job, share)]
-        return sorted(owed, key=lambda share: self._rank(share, now_s))
-
-    def _get_share(self, task: Assignment) -> _Share:
-        job = task.job
-        share = self._shares.get(job)
-        if share is None:
-            now_s = self._now_s()
-            least_s = min(
-                (self._used_s(other, now_s) for other in self._shares.values()), default=0
-            )
-            weight = task.order.priority
-            share = self._shares[job] = _Share(least_s * weight, weight, now_s)
+    def _receive(self, task: Assignment) -> JobShare:
+        """Return the share of a task that has just come."""
+        share = self._get_share(task)
+        if share.unreplaced:
+            share.unreplaced.popleft()
         return share
 
-    @staticmethod
-    def _used_s(share: _Share, now_s: float) -> float:
-        """How much time the job's tasks have used, divided by its weight."""
-        running_s = sum(now_s - since_s for since_s in share.running.values())
-        return (share.used_s + running_s) / share.weight
-
-    def _rank(self, share: _Share, now_s: float) -> tuple[float, float, int]:
-        slots = len(share.running) / share.weight
-        return slots, self._used_s(share, now_s), share.waiting[0].number
+    def _get_share(self, task: Assignment) -> JobShare:
+        job = task.job
+        if (share := self._shares.get(job)) is None:
+            now_s = self._now_s()
+            self._absent = {
+                key: entry for key, entry in self._absent.items() if now_s - entry[1] < RETURN_S_MAX
+            }
+            share, _ = self._absent.pop(job, (JobShare(job, task.order.priority), now_s))
+            least_s = min((other.used_s(now_s) for other in self._shares.values()), default=0.0)
+            share.level_s += max(0.0, least_s - share.used_s(now_s))
+            share.since_s, share.over_since_s = now_s, math.inf
+            self._shares[job] = share
+        return share
 
     def _forget_idle(self) -> None:
-        idle = [job for job, share in self._shares.items() if share.is_idle]
-        for job in idle:
-            del self._shares[job]
+        now_s = self._now_s()
+        for share in [share for share in self._shares.values() if not share.count_tasks(now_s)]:
+            del self._shares[share.job]
+            if share.was_preempted:
+                self._absent[share.job] = share, now_s
+
+
+def _preempt(share: JobShare, now_s: float) -> list[Assignment]:
+    """Preempt the long tasks that a job has beyond its share, as far as they can be."""
+    surplus = sum(not task.is_preempted for task in share.running) - share.slots
+    able = [task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted]
+    chosen = able[: max(0, surplus)]
+    for task in chosen:
+        task.is_preempted = share.was_preempted = True
+    return chosen

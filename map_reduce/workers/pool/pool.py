@@ -13,8 +13,8 @@ for new jobs (``idle.py``). ``slot.py`` supervises the attempts.
 A client that submits a job waits for the check of its functions and for its sample. These have
 their own slots, so they begin at once even if other jobs' tasks run for hours.
 
-While tasks of several jobs wait, one more thread opens extra slots for jobs that long tasks keep
-from their share (``fair_queue.py``).
+While several jobs compete for the slots, one more thread sees to it that each gets its share: it
+opens extra slots, and preempts long tasks (``fair_queue.py``).
 
 Callbacks run in the slot's thread, which does nothing else meanwhile. So they must leave slow work
 to other threads. Leaving all work to them would cost a short task more than its callback does.
@@ -48,7 +48,7 @@ CHECKS_MAX = 4
 """Checks and samples that run at the same time, besides the tasks in the slots."""
 
 SHARES_CHECK_S = 0.1
-"""How often to look for jobs that are owed a slot, while tasks of several jobs wait."""
+"""How often the slots are divided anew, while several jobs compete for them."""
 
 
 class ProcessWorkerPool:
@@ -92,7 +92,6 @@ class ProcessWorkerPool:
             holding_idle_s_max=holding_idle_s_max,
         )
         self._tasks = _SlotGroup("slot", slots, len(gpus), slots + 1 if extra_slots else 0)
-        self._has_extra_slots = extra_slots
         self._closing = threading.Condition(self._lock)
         self._shares_watcher: threading.Thread | None = None
         self._checks = _SlotGroup("check", CHECKS_MAX)
@@ -109,26 +108,30 @@ class ProcessWorkerPool:
             group = self._group_for(task)
             if not self._assign_slot(group, task):
                 group.queue.put(task)
-                self._watch_shares()
+            self._watch_shares()
 
     def _watch_shares(self) -> None:
-        """Start the thread that opens extra slots, if it is needed. Call with the lock held."""
-        is_needed = self._has_extra_slots and self._tasks.queue.is_contested
-        if is_needed and self._shares_watcher is None:
+        """Start the thread that enforces shares, if it is needed. Call with the lock held."""
+        if self._shares_watcher is None and self._tasks.queue.is_contested:
             self._shares_watcher = threading.Thread(
-                target=self._open_extra_slots, name="map-reduce-shares", daemon=True
+                target=self._enforce_shares, name="map-reduce-shares", daemon=True
             )
             self._shares_watcher.start()
 
-    def _open_extra_slots(self) -> None:
+    def _enforce_shares(self) -> None:
         queue, fits = self._tasks.queue, partial(self._has_memory_for, CgroupMemory())
         with self._lock:
             try:
-                while queue.is_contested and not self._closed:
-                    if (task := queue.take(fits=fits)) is not None:
+                while not self._closed:
+                    preempted = queue.rebalance()
+                    for slot in self._tasks.slots:
+                        if slot.task in preempted and not slot.closing:
+                            slot.wake()
+                    while (task := queue.take(fits=fits)) is not None:
                         self._occupy_slot(self._tasks, task)
-                    else:
-                        self._closing.wait(SHARES_CHECK_S)
+                    if not queue.is_contested:
+                        return
+                    self._closing.wait(SHARES_CHECK_S)
             finally:
                 self._shares_watcher = None
 

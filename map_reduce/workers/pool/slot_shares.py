@@ -1,0 +1,127 @@
+"""Decides how many of a node's slots each job should have.
+
+Slots are divided by the jobs' weights, and rounded as the seats of a parliament are (Sainte-Laguë).
+No job gets more than it has tasks, workers or GPUs for. If a job's part rounds to nothing, jobs
+take turns, so that their time in slots follows their weights. A new job has the first turn.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Sequence
+from enum import IntEnum
+
+import msgspec
+
+from map_reduce.workers.interface import Assignment, JobKey
+
+LONG_TASK_S = 1.0
+"""Other jobs do not wait for the end of a task that has run for this long."""
+
+NEW_JOB_S = 1.0
+"""A job is new until its tasks have run for this long."""
+
+NEXT_TASK_S = 0.25
+"""For this long after a task's end, its master is expected to send another."""
+
+TURN_S = 5.0
+"""A job without a slot gets one when others have used this much more time, divided by weights."""
+
+GPU_TURN_S = 300.0
+"""The same among jobs that need GPUs: a change can mean that a model is loaded again."""
+
+
+class JobShare(msgspec.Struct, eq=False):
+    """One job's tasks on a node, and its share of the slots."""
+
+    job: JobKey
+    weight: float
+    since_s: float = 0.0  # when it came, or came back
+    level_s: float = 0.0  # counts as used, so that it has no claim for the time before it came
+    ended_s: float = 0.0  # the time of its tasks that have ended
+    waiting: deque[Assignment] = msgspec.field(default_factory=deque)
+    running: dict[Assignment, float] = msgspec.field(default_factory=dict)  # since when
+    ahead: set[Assignment] = msgspec.field(default_factory=set)  # neither waiting nor running
+    unreplaced: deque[float] = msgspec.field(default_factory=deque)  # when tasks have ended
+    slots: int = 0  # how many it should have
+    over_since_s: float = math.inf  # since when it has more than these
+    was_preempted: bool = False
+
+    @property
+    def slots_missing(self) -> int:
+        return max(0, self.slots - len(self.running))
+
+    def count_tasks(self, now_s: float) -> int:
+        """How many tasks it has here, with those that are expected in place of ended ones."""
+        while self.unreplaced and now_s - self.unreplaced[0] > NEXT_TASK_S:
+            self.unreplaced.popleft()
+        return len(self.waiting) + len(self.running) + len(self.ahead) + len(self.unreplaced)
+
+    def is_new(self, now_s: float) -> bool:
+        return not self.was_preempted and self.run_s(now_s) < NEW_JOB_S
+
+    def run_s(self, now_s: float) -> float:
+        """How long its tasks have run."""
+        return self.ended_s + sum(now_s - since_s for since_s in self.running.values())
+
+    def used_s(self, now_s: float) -> float:
+        """How much time it has used, divided by its weight, for comparing it with others."""
+        return self.level_s + self.run_s(now_s) / self.weight
+
+    def long_tasks(self, now_s: float) -> list[Assignment]:
+        """Its tasks that others do not wait for, the oldest first."""
+        return [task for task, since_s in self.running.items() if now_s - since_s >= LONG_TASK_S]
+
+    def quotient(self, slots: int) -> float:
+        """The job with the lowest quotient gets the next slot. ``slots``: those that it has."""
+        return (slots + 0.5) / self.weight
+
+
+class _Precedence(IntEnum):
+    """The reasons for which a job gets a slot, the strongest first."""
+
+    NEW = 0
+    BEHIND = 1
+    WEIGHT = 2
+
+
+_Claim = tuple[_Precedence, float, bool, float]
+"""A job's claim to one more slot. The lowest one wins."""
+
+
+def compete_for_gpus(shares: Sequence[JobShare]) -> bool:
+    """Whether several of the jobs need GPUs."""
+    return sum(share.job.gpus > 0 for share in shares) > 1
+
+
+def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: float) -> list[int]:
+    """Return how many slots each job should have. Among equal claims, the previous division holds,
+    and then the order of the jobs."""
+    used_s = [share.used_s(now_s) for share in shares]
+    most_s = max(used_s, default=0.0)
+    gpu_turn_s = GPU_TURN_S if compete_for_gpus(shares) else TURN_S
+    given = [0] * len(shares)
+
+    def claim(index: int) -> tuple[_Claim, int]:
+        share, count = shares[index], given[index]
+        is_change = count >= share.slots
+        if not count:
+            if share.is_new(now_s):
+                return (_Precedence.NEW, share.run_s(now_s), is_change, 0.0), index
+            turn_s = gpu_turn_s if share.job.gpus else TURN_S
+            if (due_s := used_s[index] + turn_s * is_change) < most_s:
+                return (_Precedence.BEHIND, due_s, is_change, 0.0), index
+        return (_Precedence.WEIGHT, share.quotient(count), is_change, used_s[index]), index
+
+    claims = sorted(map(claim, range(len(shares))))
+    while claims and slots:
+        _, index = heapq.heappop(claims)
+        share = shares[index]
+        wanted = min(share.count_tasks(now_s), share.job.workers_max or math.inf)
+        if given[index] < wanted and share.job.gpus <= gpus:
+            given[index] += 1
+            slots, gpus = slots - 1, gpus - share.job.gpus
+            heapq.heappush(claims, claim(index))
+    return given

@@ -1,0 +1,58 @@
+"""Long tasks give their records back when another job needs their slot. Each is mapped once."""
+
+import threading
+
+import pytest
+from waiting import eventually
+
+from map_reduce import Options, ServerInterface
+from map_reduce.testing import ChaosCluster
+
+pytestmark = pytest.mark.long
+
+
+class SlowFunction:
+    """Takes so long that no test lives to see the end of a task, until :meth:`hurry`."""
+
+    def __init__(self, folder):
+        self.log, self.in_a_hurry = folder / "log", folder / "hurry"
+        self.log.touch()
+
+    def __call__(self, number):
+        with self.log.open("a") as log:
+            log.write(f"{number}\n")
+        if not self.in_a_hurry.exists():
+            threading.Event().wait(0.5)
+        return number
+
+    def calls(self):
+        return sorted(map(int, self.log.read_text().split()))
+
+    def await_long_task(self):
+        """The first attempts find out that records are slow, and are short."""
+        eventually(lambda: len(self.calls()) >= 3)
+
+    def hurry(self):
+        self.in_a_hurry.touch()
+
+
+def check_that_a_small_job_passes(server, folder, options=None, **limits):
+    slow = SlowFunction(folder)
+    numbers = range(2_000 if limits else 20_000)  # a stage with a concurrency has one task
+    long_job = server.read(numbers, options=options).map(slow, **limits).start()
+    slow.await_long_task()
+    assert server.read([1, 2], options=options).map(str).collect() == ["1", "2"]
+    slow.hurry()
+    assert long_job.result() == slow.calls() == [*numbers]
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 4}], ids=["plain", "with a concurrency"])
+def test_a_node_without_extra_slots_makes_room(tmp_path, monkeypatch, limits):
+    monkeypatch.setenv("MR_EXTRA_SLOTS", "0")
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        check_that_a_small_job_passes(server, tmp_path, **limits)
+
+
+def test_on_a_ring_a_gpu_goes_to_the_new_job(tmp_path):
+    with ChaosCluster(1, settings={"MR_GPUS": "7"}) as cluster, cluster.server() as server:
+        check_that_a_small_job_passes(server, tmp_path, Options(gpus_per_worker=1))
