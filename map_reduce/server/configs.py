@@ -347,7 +347,7 @@ class NodeConfig(_Settings):
         "EXTRA_SLOTS",
         0,
         1,
-        "1: a job that long tasks keep from its share runs beside them; 0: it waits",
+        "1: a job starts beside the long tasks of others; 0: it waits until they have made room",
     )
     bulk_port: int = _setting(
         0, "BULK_PORT", 0, 65535, "second port to listen on, for bulk data; 0 takes a free one"

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from test_record_batches import file_split
 from test_spilling import Tight
 
 from map_reduce import counter, reducers
+from map_reduce.execution import work_stealing
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map import mapper
@@ -382,6 +384,56 @@ def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_pat
     functions = assemble_functions(*KINDS[kind])
     attempt(work, functions, tmp_path / "o", tracker=tracker, gauge=Writing(1), **how)
     assert set(while_writing) == {None}
+
+
+def at_first_record(window: RecordWindow, batches: Iterator[Batch]) -> Iterator[Any]:
+    part = next(window.parts(batches))
+    values = iter(part.batch.values)
+    assert window.enter(part, RemainingRecords(values))
+    next(values)
+    return values
+
+
+def batch_of(records: int) -> Iterator[Batch]:
+    yield Batch(range(records), range(records), [0] * records, 100)
+
+
+@pytest.mark.parametrize(("patience_s", "first"), [(2 * LATER_S, 1), (math.inf, None)])
+def test_a_preempted_attempt_gives_back_even_fast_records_if_it_may(patience_s, first) -> None:
+    window = RecordWindow(patience_s=patience_s, size_bytes=100)
+    at_first_record(window, batch_of(3))
+    assert window.give_back(time.monotonic() + LATER_S) is None
+    rest = window.give_back(time.monotonic() + LATER_S, is_preempted=True)
+    assert (rest and rest.first) == first
+
+
+def test_records_of_later_batches_are_given_back_too() -> None:
+    window = RecordWindow(last=5, patience_s=0.0)
+    at_first_record(window, batch_of(1))
+    assert window.give_back(time.monotonic() + LATER_S).first == window.last == 1
+    assert window.give_back(time.monotonic() + LATER_S) is None
+
+
+def test_records_whose_calls_have_begun_are_not_given_back() -> None:
+    window = RecordWindow(patience_s=0.0, size_bytes=100)
+    values, window.begun_before = at_first_record(window, batch_of(5)), 2
+    assert window.give_back(time.monotonic() + LATER_S, is_preempted=True) is None
+    next(values)
+    assert window.give_back(time.monotonic() + LATER_S, is_preempted=True).first == 2
+
+
+def test_a_preempted_attempt_goes_on_while_reading_again_would_cost_more(monkeypatch) -> None:
+    now_s = [0.0]
+    monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+
+    def read_for_a_minute() -> Iterator[Batch]:
+        now_s[0] = 60.0
+        yield from batch_of(3)
+
+    window = RecordWindow(patience_s=LATER_S, size_bytes=100)
+    at_first_record(window, read_for_a_minute())
+    assert window.give_back(100.0, is_preempted=True) is None
+    assert window.give_back(120.0, is_preempted=True).first == 1
 
 
 def test_the_time_that_a_function_needs_to_begin_counts_for_no_record() -> None:

@@ -23,8 +23,10 @@ from map_reduce.messages import (
     BlockRef,
     CallLimits,
     CallStatus,
+    GivenBack,
     PartItems,
     Progress,
+    Rest,
     Running,
     StageProgress,
     get_split_bytes,
@@ -203,8 +205,20 @@ def test_each_lane_gets_one_long_task(splits, concurrency, slots, expected):
     works = [start.work for start in starts]
     assert [(work.first, work.calls.allowance.calls) for work in works] == expected
     assert [work.calls.allowance.delay_s for work in works] == [n / 10 for n in range(len(works))]
-    assert not any(work.calls.is_repeat or work.patience_s < math.inf for work in works)
+    assert not any(work.calls.is_repeat for work in works)
     assert not scheduler.map_queue
+
+
+def test_the_rest_of_a_preempted_attempt_stays_one_task():
+    scheduler, (first,) = begin(parts(1, 9000), CallLimits(50), 1)
+    assert first.work.patience_s < math.inf
+    rest = Rest(first=100, known=9000, kept_bytes=1, record_s=1.0, read_s=0.0)
+    scheduler.handle(GivenBack(first.attempt, 1, first.node, rest), 1.0)
+    scheduler.handle(NodesKnown((NodeSlots(member(1), 2),)), 1.0)
+    status = CallStatus(scheduler.handle(Tick(), 1.0)[0].allowance)
+    running = (Running(first.attempt, 5, 1, calls=status),)
+    (second,) = scheduler.handle(AttemptsRunning("job", first.node, running), 1.0)
+    assert (second.work.first, second.work.last) == (100, None)
 
 
 def test_joined_splits_are_bounded():

@@ -70,7 +70,6 @@ output).
 
 from __future__ import annotations
 
-import math
 import zlib
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -111,8 +110,8 @@ from map_reduce.jobs.scheduling.states import (
 )
 from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures
 from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.task_divider import TaskDivider
 from map_reduce.jobs.scheduling.task_queue import TaskQueue, assign_tasks
-from map_reduce.jobs.scheduling.task_sizer import TaskSizer
 from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
     Attempt,
@@ -147,7 +146,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, NO_NODE_S_MAX, TASK_UNLISTED_S
-from map_reduce.messages.work import HEAVY_S
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
@@ -219,7 +217,7 @@ class JobScheduler:
         self.map_queue = TaskQueue()
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
-        self.task_sizer = TaskSizer()
+        self.divider = TaskDivider(self.ledger)
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage()
@@ -447,20 +445,20 @@ class JobScheduler:
         assigned = assign_tasks(self._queue, self.nodes, maps, self.sources_per_event_max)
         if self.calls is None or not self.calls.shares.is_limited:
             for task, node in assigned:
-                self._trim_task(task)
+                self.divider.trim(task, self.map_queue, self.nodes.slots_total)
                 self._start(task, node)
             return
         wanted = self.calls.count_startable(self._waiting_tasks)
         openings = self.calls.shares.openings(wanted, self._now_s)
         for left, (task, node) in zip(range(openings, 0, -1), assigned, strict=False):
-            self._trim_task(task)
+            self.divider.trim(task, self.map_queue, self.nodes.slots_total)
             self._start(task, node, left)
 
     @property
     def _waiting_tasks(self) -> int:
         """How many map tasks wait. Those with slow records will be cut for all slots."""
         waiting = len(self.map_queue)
-        if waiting and self.task_sizer.is_heavy:
+        if waiting and self.divider.sizer.is_heavy:
             return max(waiting, self.nodes.slots_total)
         return waiting
 
@@ -497,39 +495,13 @@ class JobScheduler:
         index, first = task.place
         stage = self.ledger.stage.number
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
-        work = self.ledger.work(task, self._patience_s(task))
+        work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
             work = self.calls.begin(id_, task, work, openings, self._now_s)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         skipping = self.retry_policy.skipping(task, node)
         self._effects.append(Start(node.member, id_, work, careful, skipping))
-
-    def _patience_s(self, task: Task) -> float:
-        """How slow input records can be before an attempt gives some back: rule 3."""
-        if not isinstance(task, MapTask) or task.settled or task.attempts:
-            return math.inf
-        if not self.ledger.stage.records_at_a_time:
-            return math.inf
-        if self.ledger.is_divided and not self.ledger.room_for_parts(task):
-            return math.inf
-        return HEAVY_S if task.end is None else self.task_sizer.patience_s
-
-    def _trim_task(self, task: Task) -> None:
-        """Before a task is given out, cut off what is too much for one node."""
-        if not self.task_sizer.is_heavy or not isinstance(task, MapTask):
-            return
-        if task.settled or (end := task.end) is None:
-            return
-        length, waiting = end - task.first, len(self.map_queue) + 1
-        records = self.task_sizer.records(length, waiting, self.nodes.slots_total)
-        if records >= length or not (room := self.ledger.room_for_parts(task)):
-            return
-        records = max(records, length * waiting // room)
-        records += -records % self.ledger.stage.records_at_a_time
-        if records < length:
-            at = task.first + records
-            self.map_queue.add(self.ledger.part(task, at, task.bytes_before(at)))
 
     def _on_given_back(self, event: GivenBack) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -553,16 +525,8 @@ class JobScheduler:
         for other in task.attempts:
             if other is not attempt:
                 self._drop(other, stop=True)
-        begun = rest.first - task.first
-        left = self.ledger.part(task, rest.first, rest.kept_bytes)
+        self.divider.take_back(task, rest, self.map_queue)
         attempt.size_bytes = task.size_bytes
-        if self.calls is None or not self.calls.limits.concurrency:  # its tasks stay long
-            self.task_sizer.given_back(rest.record_s, rest.read_s)
-        if left.end is None and rest.known > rest.first:
-            known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
-            beyond = self.ledger.part(left, rest.known, known_bytes)
-            self.map_queue.put_back(beyond)  # first, as it may be the largest part
-        self.map_queue.add(left)
         return True
 
     def _repartition_reduce(self, task: Task) -> None:
@@ -658,7 +622,7 @@ class JobScheduler:
             done = self.ledger.commit(task, attempt.id, attempt.node.member, outcome)
             if isinstance(done, MapTask):
                 attempt.node.outputs[done] = None
-                self.task_sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
+                self.divider.sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
             self.commits.won(done, self._now_s)
             if not isinstance(done, ReduceTask):
                 self._progress.add(outcome.counts)

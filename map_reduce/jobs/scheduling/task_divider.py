@@ -1,0 +1,64 @@
+"""Divides map tasks whose attempts give records back, or whose records are slow.
+
+This is rule 3 of ``scheduler.py``. ``task_sizer.py`` decides how many slow records make a task.
+"""
+
+from __future__ import annotations
+
+import math
+
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.task_queue import TaskQueue
+from map_reduce.jobs.scheduling.task_sizer import TaskSizer
+from map_reduce.jobs.scheduling.tasks import MapTask, Task
+from map_reduce.messages import Rest
+from map_reduce.messages.work import HEAVY_S
+
+
+class TaskDivider:
+    """Divides the map tasks in one stage's ledger, and adds the new tasks to a queue."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.sizer = TaskSizer()
+        self._ledger = ledger
+
+    def patience_s(self, task: Task) -> float:
+        """How slow the records of the task's next attempt can be before it gives some back.
+        Infinite if it must keep them all."""
+        ledger = self._ledger
+        if not isinstance(task, MapTask) or task.settled or task.attempts:
+            return math.inf
+        if not ledger.stage.records_at_a_time:
+            return math.inf
+        if ledger.is_divided and not ledger.room_for_parts(task):
+            return math.inf
+        return HEAVY_S if task.end is None else self.sizer.patience_s
+
+    def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
+        """Before a task is given out, cut off what is too much for one of so many slots."""
+        if not self.sizer.is_heavy or not isinstance(task, MapTask):
+            return
+        if task.settled or (end := task.end) is None:
+            return
+        length, waiting = end - task.first, len(queue) + 1
+        records = self.sizer.records(length, waiting, slots)
+        if records >= length or not (room := self._ledger.room_for_parts(task)):
+            return
+        records = max(records, length * waiting // room)
+        records += -records % self._ledger.stage.records_at_a_time
+        if records < length:
+            at = task.first + records
+            queue.add(self._ledger.part(task, at, task.bytes_before(at)))
+
+    def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue) -> None:
+        """Cut off the records that the task's attempt has given back."""
+        begun = rest.first - task.first
+        left = self._ledger.part(task, rest.first, rest.kept_bytes)
+        calls = self._ledger.stage.calls
+        if calls is None or not calls.concurrency:  # with one, tasks stay long: call_tasks.py
+            self.sizer.given_back(rest.record_s, rest.read_s)
+        if left.end is None and rest.known > rest.first:
+            known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
+            beyond = self._ledger.part(left, rest.known, known_bytes)
+            queue.put_back(beyond)  # first, as it may be the largest part
+        queue.add(left)
