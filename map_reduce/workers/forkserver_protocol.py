@@ -23,7 +23,8 @@ OOM_KILLED = b"G"
 and the limit."""
 
 FORKED = b"B"
-"""On a handle, with the process id."""
+"""On a handle, with the process id. The worker sends it, so that it comes before the worker says
+that it is ready."""
 
 ENDED = b"E"
 """On a handle, with the exit status as in ``Popen.returncode``. The last message."""

@@ -47,6 +47,11 @@ FORK_PAUSE_S = 0.5
 their pool gives them up."""
 
 
+def _send(handle: Socket, kind: bytes, *numbers: int) -> None:
+    with contextlib.suppress(OSError):  # the slot no longer listens
+        handle.send(kind + b" ".join(b"%d" % number for number in numbers))
+
+
 class _ForkedChild:
     """A forked worker, until it is reaped and its slot has closed its handle."""
 
@@ -58,10 +63,6 @@ class _ForkedChild:
     @property
     def pid(self) -> int:
         return self._pid
-
-    def send(self, kind: bytes, *numbers: int) -> None:
-        with contextlib.suppress(OSError):  # its slot no longer listens
-            self.handle.send(kind + b" ".join(b"%d" % number for number in numbers))
 
     def is_wanted(self) -> bool:
         """Whether its slot still holds the other end. Reads and drops its messages."""
@@ -82,7 +83,7 @@ class _ForkedChild:
     def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
         self.oom_kill = used_mb, limit_mb
         self.kill()
-        self.send(OOM_KILLED, *self.oom_kill)
+        _send(self.handle, OOM_KILLED, *self.oom_kill)
 
     def kill(self) -> None:
         if self._pid:
@@ -96,7 +97,7 @@ class _ForkedChild:
         self.kill()
         _, status = os.waitpid(self._pid, 0)
         self._pid = 0
-        self.send(ENDED, os.waitstatus_to_exitcode(status))
+        _send(self.handle, ENDED, os.waitstatus_to_exitcode(status))
         return True
 
 
@@ -186,7 +187,6 @@ class ForkServerLoop:
             self._become_worker(handle, connection, lifeline, errors)
         self._forked_s = time.monotonic()
         worker = _ForkedChild(pid, handle)
-        worker.send(FORKED, pid)
         self._workers.add(worker)
         self._by_handle[handle.fileno()] = worker
         self._poller.register(handle, select.POLLIN)
@@ -200,6 +200,7 @@ class ForkServerLoop:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             os.setsid()
+            _send(handle, FORKED, os.getpid())
             os.dup2(errors, 1)
             os.dup2(errors, 2)
             os.close(errors)

@@ -9,7 +9,7 @@ Each worker process has a *handle*: a socket between the fork server, its parent
 slots never wait for one another::
 
     pool ── fork, with the worker's descriptors ──▶ fork server      (one socket for all)
-    slot ◀── forked 4711 ── fork server                              (the handle)
+    slot ◀── forked 4711 ── the worker, before it closes its copy    (the handle)
     slot ◀── ended -9 ── fork server      it ended by itself, or was killed
     slot ── kill ──▶ fork server          also by closing the handle
 
@@ -191,9 +191,8 @@ class ForkedProcess:
 
     def note_ready(self) -> None:
         # The fork server can end while it has paused the worker (``workers/oom_guard.py``).
-        if pid := self.pid:
-            with contextlib.suppress(ProcessLookupError):  # the worker has just ended
-                signal_on_close(self._handle.fileno(), signal.SIGCONT, -pid)
+        with contextlib.suppress(ProcessLookupError):  # the worker has just ended
+            signal_on_close(self._handle.fileno(), signal.SIGCONT, -self.pid)
 
     @property
     def fork_server(self) -> ForkServer:
