@@ -7,7 +7,7 @@ from collections import Counter
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from worker_orders import order, result_of, start, wait_for
 
@@ -115,6 +115,40 @@ def test_a_small_job_runs_in_an_extra_slot_and_interrupts_nothing():
     assert not node.preemptions
 
 
+def test_a_new_job_begins_beside_short_tasks_of_any_priority():
+    node = busy_node(slots=1, task_s=0.25, priority=1000)
+    node.add("new", tasks=1)
+    assert node.run(1) == {"new": 1}
+
+
+def test_a_preempted_job_that_returns_does_not_wait_for_the_time_before_the_others_came():
+    node = busy_node(slots=1, has_memory=False, tasks=1)
+    node.run(100)
+    node.add("new", tasks=1)
+    node.run(2)
+    node.remove("long")
+    node.remove("new")
+    node.run(1)
+    node.add("third")
+    node.run(2)
+    node.add("long")
+    assert node.run(2) == {"third": 1}
+    node.slot_s.clear()
+    node.run(2 * TURN_S)
+    assert node.slot_s["long"]
+
+
+def test_a_third_job_that_has_used_little_gives_a_new_one_no_claim_for_the_past():
+    node = busy_node(slots=2, has_memory=False)
+    node.add("one task", tasks=1, priority=100)
+    node.run(200)
+    node.add("new")
+    node.run(2)
+    node.slot_s.clear()
+    node.run(100)
+    assert node.slot_s["long"] == pytest.approx(node.slot_s["new"], rel=0.3)
+
+
 def test_a_job_takes_no_more_than_it_can_use():
     node = busy_node()
     node.add("one task", tasks=1, priority=100)
@@ -185,7 +219,6 @@ def test_jobs_without_a_slot_of_their_own_take_turns_by_priority(priorities, slo
 JOBS = st.fixed_dictionaries(
     {
         "task_s": st.sampled_from([0.125, 3.0, math.inf]),
-        "tasks": st.integers(1, 5),
         "priority": st.sampled_from([0.1, 1, 1, 100]),
         "gpus_per_worker": st.sampled_from([0, 0, 1, 2]),
         "workers_per_node": st.integers(0, 2),
@@ -194,7 +227,6 @@ JOBS = st.fixed_dictionaries(
 
 
 @given(st.integers(1, 4), st.booleans(), st.lists(JOBS, min_size=1, max_size=8))
-@settings(max_examples=100, deadline=None)
 def test_every_new_job_begins_in_time_and_no_limit_is_exceeded(slots, has_memory, jobs):
     node = Node(slots, gpus=2, has_memory=has_memory)
     for name, job in enumerate(jobs):

@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from map_reduce.workers.interface import Assignment, JobKey
 from map_reduce.workers.pool.slot_shares import (
@@ -30,6 +31,7 @@ from map_reduce.workers.pool.slot_shares import (
     JobShare,
     compete_for_gpus,
     divide_slots,
+    limit_lags,
 )
 
 TIME_SLICE_S = 0.05
@@ -37,13 +39,22 @@ TIME_SLICE_S = 0.05
 another job: that needs another process."""
 
 NEW_JOB_WAIT_S = 0.25
-"""A job gets no extra slot earlier: its master may still move its task to a node with room."""
+"""After this time, a new job gets an extra slot, or the next free one whatever its weight. Until
+then, its master may still move its task to a node with room."""
 
 PREEMPT_AFTER_S = 1.0
-"""How long a job can have more than its share. A small job beside it has ended by then."""
+"""How long jobs can have more than their shares. A small job beside them has ended by then."""
 
 RETURN_S_MAX = 60.0
 """A job that was preempted and has no task left here is not new if it returns within this time."""
+
+
+class _Absence(NamedTuple):
+    """What is remembered of a job that was preempted, while it has no task on the node."""
+
+    since_s: float
+    slots: int
+    lead_s: float  # how much more time it had used than the job that had used least
 
 
 class FairQueue:
@@ -68,8 +79,9 @@ class FairQueue:
         self._gpus = gpus
         self._now_s = now_s
         self._shares: dict[JobKey, JobShare] = {}
-        self._absent: dict[JobKey, tuple[JobShare, float]] = {}  # preempted jobs; since when
+        self._absent: dict[JobKey, _Absence] = {}
         self._enforces_shares = False
+        self._unfair_since_s = math.inf  # since when some job has more slots than it should
 
     def __len__(self) -> int:
         return sum(len(share.waiting) for share in self._shares.values())
@@ -91,16 +103,18 @@ class FairQueue:
         now_s, shares = self._now_s(), [*self._shares.values()]
         divided = divide_slots(shares, self._slots, self._gpus, now_s)
         for share, slots in zip(shares, divided, strict=True):
-            is_over = len(shares) > 1 and len(share.running) > slots
             share.slots = slots
-            share.over_since_s = min(share.over_since_s, now_s) if is_over else math.inf
+        limit_lags(shares, now_s)
         self._enforces_shares = (
             self._count_blocked_slots(now_s) > 0
             or compete_for_gpus(shares)
             or any(share.was_preempted for share in shares)
         )
-        overdue = [share for share in shares if now_s - share.over_since_s >= PREEMPT_AFTER_S]
-        return [task for share in overdue for task in _preempt(share, now_s)]
+        is_fair = all(len(share.running) <= share.slots for share in shares)
+        self._unfair_since_s = math.inf if is_fair else min(self._unfair_since_s, now_s)
+        if now_s - self._unfair_since_s < PREEMPT_AFTER_S:
+            return []
+        return [task for share in shares for task in _preempt(share, now_s)]
 
     def put(self, task: Assignment) -> None:
         """Add a task that waits for a slot."""
@@ -211,6 +225,9 @@ class FairQueue:
         other = self._next_share(now_s)
         if other is None or compete_for_gpus([share, other]):
             return share
+        unserved = [each for each in self._shares.values() if not (each.running or each.ended_s)]
+        if any(now_s - each.since_s >= NEW_JOB_WAIT_S for each in unserved):
+            return None
         return None if share.used_s(now_s) - other.used_s(now_s) > TIME_SLICE_S else share
 
     def _next_share(self, now_s: float) -> JobShare | None:
@@ -273,22 +290,32 @@ class FairQueue:
         job = task.job
         if (share := self._shares.get(job)) is None:
             now_s = self._now_s()
-            self._absent = {
-                key: entry for key, entry in self._absent.items() if now_s - entry[1] < RETURN_S_MAX
-            }
-            share, _ = self._absent.pop(job, (JobShare(job, task.order.priority), now_s))
-            least_s = min((other.used_s(now_s) for other in self._shares.values()), default=0.0)
-            share.level_s += max(0.0, least_s - share.used_s(now_s))
-            share.since_s, share.over_since_s = now_s, math.inf
+            share = JobShare(job, task.order.priority, now_s, self._least_used_s(now_s))
+            absence = self._absent.pop(job, None)
+            if absence is not None and now_s - absence.since_s < RETURN_S_MAX:
+                share.was_preempted, share.slots = True, absence.slots
+                share.level_s += absence.lead_s
             self._shares[job] = share
         return share
+
+    def _least_used_s(self, now_s: float) -> float:
+        return min((share.used_s(now_s) for share in self._shares.values()), default=0.0)
 
     def _forget_idle(self) -> None:
         now_s = self._now_s()
         for share in [share for share in self._shares.values() if not share.count_tasks(now_s)]:
-            del self._shares[share.job]
             if share.was_preempted:
-                self._absent[share.job] = share, now_s
+                self._note_absence(share, now_s)
+            del self._shares[share.job]
+
+    def _note_absence(self, share: JobShare, now_s: float) -> None:
+        self._absent = {
+            job: absence
+            for job, absence in self._absent.items()
+            if now_s - absence.since_s < RETURN_S_MAX
+        }
+        lead_s = share.used_s(now_s) - self._least_used_s(now_s)
+        self._absent[share.job] = _Absence(now_s, share.slots, lead_s)
 
 
 def _preempt(share: JobShare, now_s: float) -> list[Assignment]:

@@ -38,7 +38,7 @@ class JobShare(msgspec.Struct, eq=False):
 
     job: JobKey
     weight: float
-    since_s: float = 0.0  # when it came, or came back
+    since_s: float = 0.0  # when it came
     level_s: float = 0.0  # counts as used, so that it has no claim for the time before it came
     ended_s: float = 0.0  # the time of its tasks that have ended
     waiting: deque[Assignment] = msgspec.field(default_factory=deque)
@@ -46,7 +46,6 @@ class JobShare(msgspec.Struct, eq=False):
     ahead: set[Assignment] = msgspec.field(default_factory=set)  # neither waiting nor running
     unreplaced: deque[float] = msgspec.field(default_factory=deque)  # when tasks have ended
     slots: int = 0  # how many it should have
-    over_since_s: float = math.inf  # since when it has more than these
     was_preempted: bool = False
 
     @property
@@ -96,12 +95,26 @@ def compete_for_gpus(shares: Sequence[JobShare]) -> bool:
     return sum(share.job.gpus > 0 for share in shares) > 1
 
 
+def _turns_s(shares: Sequence[JobShare]) -> list[float]:
+    gpu_turn_s = GPU_TURN_S if compete_for_gpus(shares) else TURN_S
+    return [gpu_turn_s if share.job.gpus else TURN_S for share in shares]
+
+
+def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
+    """Let no job be more than two turns behind those that wait for theirs. A new job starts level
+    with the one that has used least, which can be hours behind if it has few tasks."""
+    passed_over = [share for share in shares if share.waiting and not share.slots]
+    next_s = min((share.used_s(now_s) for share in passed_over), default=-math.inf)
+    for share, turn_s in zip(shares, _turns_s(shares), strict=True):
+        share.level_s += max(0.0, next_s - 2 * turn_s - share.used_s(now_s))
+
+
 def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: float) -> list[int]:
     """Return how many slots each job should have. Among equal claims, the previous division holds,
     and then the order of the jobs."""
     used_s = [share.used_s(now_s) for share in shares]
     most_s = max(used_s, default=0.0)
-    gpu_turn_s = GPU_TURN_S if compete_for_gpus(shares) else TURN_S
+    turns_s = _turns_s(shares)
     given = [0] * len(shares)
 
     def claim(index: int) -> tuple[_Claim, int]:
@@ -110,8 +123,7 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         if not count:
             if share.is_new(now_s):
                 return (_Precedence.NEW, share.run_s(now_s), is_change, 0.0), index
-            turn_s = gpu_turn_s if share.job.gpus else TURN_S
-            if (due_s := used_s[index] + turn_s * is_change) < most_s:
+            if (due_s := used_s[index] + turns_s[index] * is_change) < most_s:
                 return (_Precedence.BEHIND, due_s, is_change, 0.0), index
         return (_Precedence.WEIGHT, share.quotient(count), is_change, used_s[index]), index
 
