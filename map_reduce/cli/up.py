@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from map_reduce.deployment.planning import apply_flags
 from map_reduce.deployment.state import lock_deployment
 from map_reduce.errors import ConfigError
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 if TYPE_CHECKING:
     from map_reduce.deployment import up
@@ -34,19 +36,31 @@ def run_up(options: argparse.Namespace) -> int:
             changes[name] = value
     if options.requirements is not None:
         changes["requirements"] = options.requirements and os.path.abspath(options.requirements)
-    with lock_deployment() as known:
+    with lock_deployment() as known, _explain_interruption():
         deployment = apply_flags(known, changes, options.env)
-        return _report(up.bring_up(deployment, named, options.wait, _show))
+        problems = up.bring_up(deployment, named, options.wait, _show)
+    if os.environ.get(ADDRESS_VARIABLE):
+        _show(f"{ADDRESS_VARIABLE} is set, and decides which cluster scripts use; unset it")
+    return _report(problems)
 
 
 def run_down(options: argparse.Namespace) -> int:
     """Stop the cluster, or remove hosts from it."""
     names = [parse_host(text).name for text in options.names]
-    with lock_deployment() as known:
+    with lock_deployment() as known, _explain_interruption():
         deployment = apply_flags(known, _read_common_flags(options), ())
         return _report(
             take_down(deployment, names, options.wait, _show, delete_data=options.delete_data)
         )
+
+
+@contextlib.contextmanager
+def _explain_interruption() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        _report(["interrupted, and some nodes may be stopped; run the same command again to go on"])
+        raise
 
 
 def _read_hosts(path: Path | None) -> list[SshHost]:

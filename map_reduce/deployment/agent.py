@@ -6,7 +6,8 @@ standard input: a line of JSON, followed by the bytes of any files. It answers e
     FOLDER/CLUSTER/ADDRESS/     one for each node, since hosts can share a home folder
         releases/ID/            a virtual environment
         certs/, data/, node.log
-        node.json               the node's process, and what it was started with
+        node.json               the node's process, and what it was started with; once it is up
+        leaving.json            the same, from the moment that the node is told to stop
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ def _write_program(path: Path, code: str) -> None:
     path.chmod(0o700)
 
 
-def _read_process(pid: int | str, name: str) -> list[bytes]:
+def _read_process(pid: int, name: str) -> list[bytes]:
     """Return the arguments or variables of a process; none if it has ended or is another user's."""
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0")
@@ -134,8 +135,27 @@ def _read_process(pid: int | str, name: str) -> list[bytes]:
         return []
 
 
+def _list_processes() -> list[int]:
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
+def _end_earlier_agents(title: str) -> None:
+    """End the agents of interrupted commands, which would undo the work of this one. An agent is
+    recognised by the name that it gives its process."""
+    name = f"mr-up-{hashlib.sha256(title.encode()).hexdigest()[:9]}"  # Linux keeps 15 characters
+    for pid in _list_processes():
+        if _read_process(pid, "comm") == [f"{name}\n".encode()]:
+            _send_signal(pid, signal.SIGKILL)
+    with contextlib.suppress(OSError):  # some sandboxes refuse it
+        Path("/proc/self/comm").write_text(name)
+
+
+def _list_packages(prefix: Path) -> str:
+    return " ".join(sorted(path.name for path in prefix.glob("lib/*/site-packages/*.dist-info")))
+
+
 def _send_signal(pid: int, number: int) -> None:
-    with contextlib.suppress(ProcessLookupError):
+    with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(pid, number)
 
 
@@ -159,10 +179,11 @@ class HostAgent:
         self._address = ""
         self._listeners: list[socket.socket] = []
 
-    def inspect(self, folder: str, cluster_id: str, address: str) -> dict[str, Any]:
+    def inspect(self, name: str, folder: str, cluster_id: str, address: str) -> dict[str, Any]:
         """Return the facts of this host. Without an address, take that which ssh has reached."""
         if not Path("/proc/self/environ").exists():
             raise StepError("does not run Linux; start its node with map-reduce node")
+        _end_earlier_agents(f"{cluster_id} {name}")
         connection = os.environ.get("SSH_CONNECTION", "").split()
         self._address = address or (connection[2] if len(connection) == 4 else "")
         if not self._address:
@@ -170,7 +191,7 @@ class HostAgent:
         base = Path.home() / os.path.expanduser(folder)
         self._folder = base / cluster_id / self._address.replace(":", "-")
         existing = next(path for path in (self._folder, *self._folder.parents) if path.exists())
-        node = self._running_node()
+        node = self._read_node("node.json")
         return {
             "address": self._address,
             "folder": str(self._folder),
@@ -180,6 +201,7 @@ class HostAgent:
                 path.parent.name
                 for path in self._folder.glob("releases/*/complete")
                 if (path.parent / "bin" / "python").exists()
+                and path.read_text() == _list_packages(path.parent)
             ],
             "certificates": digest_files(read_certificates(self._folder / "certs")),
             "running": node and node["setup"],
@@ -187,6 +209,7 @@ class HostAgent:
 
     def listen(self, ports: list[int]) -> None:
         """Listen until the node starts, so that others can try the ports."""
+        self.stop()  # what is left of a node that was killed, or of an interrupted command
         family = socket.AF_INET6 if ":" in self._address else socket.AF_INET
         for port in ports:
             try:
@@ -224,7 +247,7 @@ class HostAgent:
         except BaseException:
             shutil.rmtree(prefix, ignore_errors=True)
             raise
-        (prefix / "complete").touch()
+        (prefix / "complete").write_text(_list_packages(prefix))
         return is_compiled
 
     def _check(self, prefix: Path) -> bool:
@@ -262,7 +285,6 @@ class HostAgent:
         """Start the node in a session of its own, and wait until it is in a ring."""
         while self._listeners:
             self._listeners.pop().close()
-        self._kill_processes()  # of a node that was killed
         programs = self._folder / "releases" / setup["release"] / "bin"
         environment = {
             **{name: text for name, text in os.environ.items() if not name.startswith("SSH_")},
@@ -293,10 +315,11 @@ class HostAgent:
                 umask=self._users_umask,
             )
         os.close(writing)
-        (self._folder / "node.new").write_text(json.dumps({"pid": node.pid, "setup": setup}))
-        os.replace(self._folder / "node.new", self._folder / "node.json")
         with open(reading, "rb") as ready:
             if select.select([ready], [], [], START_S_MAX)[0] and ready.readline():
+                new = self._folder / "node.new"
+                new.write_text(json.dumps({"pid": node.pid, "setup": setup}))
+                os.replace(new, self._folder / "node.json")
                 return
         _wait_until(lambda: node.poll() is not None, 5.0)  # it is still writing its reason
         self._kill_processes()
@@ -310,12 +333,14 @@ class HostAgent:
 
     def stop(self) -> None:
         """Let the node hand over its data and end; then kill whatever is left of it."""
-        if node := self._running_node():
+        with contextlib.suppress(FileNotFoundError):
+            os.replace(self._folder / "node.json", self._folder / "leaving.json")
+        if node := self._read_node("leaving.json"):
             handover_s = float(node["setup"]["environment"].get("MR_HANDOVER_S_MAX", HANDOVER_S))
             _send_signal(node["pid"], signal.SIGTERM)
             _wait_until(lambda: not self._is_own(node["pid"]), 2 * handover_s + END_S_MAX)
         self._kill_processes()
-        (self._folder / "node.json").unlink(missing_ok=True)
+        (self._folder / "leaving.json").unlink(missing_ok=True)
 
     def delete(self) -> None:
         """Delete all that this node has on the host."""
@@ -324,21 +349,22 @@ class HostAgent:
         with contextlib.suppress(OSError):  # other nodes share the folder
             self._folder.parent.rmdir()
 
-    def _running_node(self) -> dict[str, Any] | None:
+    def _read_node(self, name: str) -> dict[str, Any] | None:
+        """Return the content of this file if its process runs."""
         try:
-            node: dict[str, Any] = json.loads((self._folder / "node.json").read_text())
+            node: dict[str, Any] = json.loads((self._folder / name).read_text())
         except (FileNotFoundError, ValueError):  # a power cut can leave it empty
             return None
         return node if self._is_own(node["pid"]) else None
 
-    def _is_own(self, pid: int | str) -> bool:
+    def _is_own(self, pid: int) -> bool:
         return os.fsencode(f"{OWNER_VARIABLE}={self._folder}") in _read_process(pid, "environ")
 
     def _kill_processes(self) -> None:
         def kill() -> bool:
-            found = [pid for pid in os.listdir("/proc") if pid.isdigit() and self._is_own(pid)]
+            found = [*filter(self._is_own, _list_processes())]
             for pid in found:
-                _send_signal(int(pid), signal.SIGKILL)
+                _send_signal(pid, signal.SIGKILL)
             return not found
 
         if not _wait_until(kill, END_S_MAX):

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.deployment.agent import find_closed
-from map_reduce.deployment.fleet import Fleet
+from map_reduce.deployment.fleet import Fleet, find_listening
 from map_reduce.deployment.membership import accept_nodes, await_health, use_cluster
 from map_reduce.deployment.state import STATE_NAME, Deployment, deployment_folder, save_deployment
 from map_reduce.errors import ConfigError
@@ -42,28 +41,33 @@ def take_down(
         def stop(name: str) -> None:
             fleet.say(name, "stopping its node")
             fleet.request(name, "stop")
+            fleet.running.discard(name)
             if delete_data:
                 fleet.request(name, "delete")
             kept = f"its data stays in {fleet.facts[name].folder}"
             fleet.say(name, f"is down; {'its data is deleted' if delete_data else kept}")
 
         fleet.connect()
-        for name in filter(fleet.is_lost, dict.fromkeys(names)):
+        for name in {*names} & {*fleet.failures} - fleet.running:
             del fleet.failures[name]
-            fleet.say(name, "is lost, and is forgotten; its files stay on it")
+            fleet.say(name, f"is removed, but keeps its files; if it returns, run up {name}")
         if len(hosts) < len(known):
-            problems = _remove_hosts(deployment, fleet, stop, wait_s)
+            problems = _remove_hosts(deployment, fleet, stop, wait_s, show)
         else:
             fleet.for_each([name for name in fleet.usable if name in fleet.facts], stop)
             problems = []
             _record_end(deployment, fleet, forget=delete_data or bool(names))
             if delete_data and not fleet.failures:
                 _delete_state()
-        return [*(f"{name}: {error}" for name, error in fleet.failures.items()), *problems]
+        return [*fleet.describe_failures(), *problems]
 
 
 def _remove_hosts(
-    deployment: Deployment, fleet: Fleet, stop: Callable[[str], None], wait_s: float
+    deployment: Deployment,
+    fleet: Fleet,
+    stop: Callable[[str], None],
+    wait_s: float,
+    show: Callable[[str], None],
 ) -> list[str]:
     """Remove one host at a time, since nodes that leave together hand over nothing."""
     for name in sorted(fleet.usable, key=lambda name: name in fleet.facts):  # the lost ones first
@@ -72,18 +76,18 @@ def _remove_hosts(
         if name in fleet.failures:
             break
         rest = tuple(host for host in deployment.hosts if host.name != name)
-        deployment = msgspec.structs.replace(deployment, hosts=rest)
+        listening = find_listening(rest, deployment.port)
+        deployment = msgspec.structs.replace(deployment, hosts=rest, is_up=bool(listening))
         save_deployment(deployment)
         in_use = read_cluster_file(cluster_file_path())
         if in_use is not None and in_use.cluster_id == deployment.cluster_id:
             use_cluster(deployment, Path(in_use.certs_folder))
-        closed = {
-            address for address, *_ in find_closed((h.address, deployment.port) for h in rest)
-        }
-        if staying := [h for h in rest if h.name not in fleet.hosts and h.address not in closed]:
-            if problems := await_health(deployment, staying, wait_s, complete=name in fleet.facts):
-                return problems
-            accept_nodes(deployment, staying[0])
+        if staying := [host for host in listening if host.name not in fleet.hosts]:
+            has_left = name in fleet.facts
+            if problems := await_health(deployment, staying, wait_s, show, complete=has_left):
+                return [*problems, f"{name} is removed; map-reduce ring shows the others"]
+            if len(listening) == len(rest):  # else the loss of another node would be hidden
+                accept_nodes(deployment, staying[0])
     return []
 
 

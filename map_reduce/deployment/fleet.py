@@ -29,6 +29,7 @@ class Fleet:
         hosts: by name; each has its address once it has answered.
         facts: what the hosts that answered have told.
         failures: why the hosts that are left out cannot be used.
+        running: the hosts whose nodes run, even if ssh cannot log in there.
     """
 
     def __init__(
@@ -37,10 +38,12 @@ class Fleet:
         self.hosts = {host.name: host for host in hosts}
         self.facts: dict[str, HostFacts] = {}
         self.failures: dict[str, HostError] = {}
+        self.running: set[str] = set()
         self._deployment = deployment
         self._show = show
         self._lock = threading.Lock()
         self._connections: dict[str, SshConnection] = {}
+        self._is_closed = False
 
     @property
     def usable(self) -> list[str]:
@@ -50,13 +53,20 @@ class Fleet:
     def connect(self) -> None:
         """Connect to all hosts, and learn their facts."""
         self.for_each(self.usable, self._connect, LOGINS_AT_A_TIME)
+        self.running = {name for name, facts in self.facts.items() if facts.running}
+        failed = [host for host in self._deployment.hosts if host.name in self.failures]
+        self.running |= {host.name for host in find_listening(failed, self._deployment.port)}
 
     def _connect(self, name: str) -> None:
         self.say(name, "connecting")
-        self._connections[name] = SshConnection(self._deployment, name)
+        with self._lock:
+            if self._is_closed:
+                raise HostError("the command was interrupted")
+            self._connections[name] = SshConnection(self._deployment, name)
         told = self.request(
             name,
             "inspect",
+            name=name,
             folder=self._deployment.folder,
             cluster_id=self._deployment.cluster_id,
             address=self.hosts[name].address,
@@ -64,7 +74,9 @@ class Fleet:
         self.facts[name] = msgspec.convert(told, HostFacts)
         self.hosts[name] = SshHost(name, self.facts[name].address)
 
-    def request(self, name: str, request: str, files: Sequence[Path] = (), **arguments: Any) -> Any:
+    def request(
+        self, name: str, request: str, files: Sequence[Path] = (), /, **arguments: Any
+    ) -> Any:
         return self._connections[name].request(request, files, **arguments)
 
     def for_each(
@@ -86,26 +98,48 @@ class Fleet:
 
     def is_lost(self, name: str) -> bool:
         """Whether a host of the cluster answers neither to ssh nor at the port of its node."""
-        host = self.hosts[name]
         return (
             isinstance(self.failures.get(name), HostUnreachableError)
-            and host in self._deployment.hosts
-            and bool(find_closed([(host.address, self._deployment.port)]))
+            and self.hosts[name] in self._deployment.hosts
+            and name not in self.running
         )
 
     def fail(self, name: str, error: HostError) -> None:
         """Leave out a host, and say why."""
-        if isinstance(error, HostUnreachableError) and self.hosts[name] in self._deployment.hosts:
-            error = HostUnreachableError(f"{error}; if it is gone, run map-reduce down {name}")
         self.failures[name] = error
         self.say(name, f"FAILED: {error}")
 
+    def describe_failures(self) -> list[str]:
+        """Return a message for each failure, with the names of all hosts that have it."""
+        names: dict[str, list[str]] = {}
+        for name in filter(self.failures.__contains__, self.hosts):
+            text = _make_printable(str(self.failures[name]))
+            if self.is_lost(name):
+                text += f"; if it is gone, run map-reduce down {name}"
+            elif name in self.running:
+                text += "; its node still runs as before"
+            names.setdefault(text, []).append(name)
+        return [f"{', '.join(same)}: {text}" for text, same in names.items()]
+
     def say(self, name: str, text: str) -> None:
-        """Show a line about a host. Its text cannot control the terminal."""
-        printable = "".join(sign if sign.isprintable() else "?" for sign in text)
+        """Show a line about a host."""
         with self._lock:
-            self._show(f"{name:{max(map(len, self.hosts))}}  {printable}")
+            if not self._is_closed:  # else the step has failed because it was interrupted
+                self._show(f"{name:{max(map(len, self.hosts))}}  {_make_printable(text)}")
 
     def close(self) -> None:
-        for connection in list(self._connections.values()):
+        with self._lock:
+            self._is_closed = True
+        for connection in self._connections.values():
             connection.close()
+
+
+def find_listening(hosts: Sequence[SshHost], port: int) -> list[SshHost]:
+    """Return the hosts that accept connections from this machine at this port."""
+    closed = {address for address, *_ in find_closed((host.address, port) for host in hosts)}
+    return [host for host in hosts if host.address not in closed]
+
+
+def _make_printable(text: str) -> str:
+    """The text of a host must not control the terminal."""
+    return "".join(sign if sign.isprintable() else "?" for sign in text)

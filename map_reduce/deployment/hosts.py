@@ -37,7 +37,7 @@ def parse_host(text: str) -> SshHost:
     if not _DESTINATION.fullmatch(name) or (has_address and not _ADDRESS.fullmatch(address)):
         raise ConfigError(
             f"{text!r} is not a host; write HOST, USER@HOST or USER@HOST=ADDRESS, with letters, "
-            "digits, '.', '_' and '-'"
+            "digits, '.', '_' and '-'; for a file of hosts, write --hosts FILE"
         )
     if any(part.count(":") == 1 for part in (name, address)):
         raise ConfigError(

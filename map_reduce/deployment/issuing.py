@@ -5,11 +5,11 @@ from __future__ import annotations
 import getpass
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from map_reduce.deployment.hosts import SshHost
-from map_reduce.deployment.state import certs_folder, node_certs_folder
+from map_reduce.deployment.state import NODE_PREFIX, certs_folder, node_certs_folder
 from map_reduce.transport import authority
 from map_reduce.transport.roles import Role
 
@@ -17,7 +17,7 @@ VALID_DAYS = 365
 RENEW_WITHIN_DAYS = 30
 
 
-def issue_certificates(hosts: Iterable[SshHost]) -> Path:
+def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) -> Path:
     """Make what is missing, and renew what ends soon; return the folder of this user's."""
     folder = certs_folder()
     if not (folder / authority.AUTHORITY_KEY_NAME).exists():
@@ -28,7 +28,9 @@ def issue_certificates(hosts: Iterable[SshHost]) -> Path:
     for host in hosts:
         if not (node := node_certs_folder(host)).exists():
             authority.issue_to(folder, node.name, Role.NODE, [host.address], VALID_DAYS)
-    authority.renew_due(folder, RENEW_WITHIN_DAYS, VALID_DAYS)
+    for renewed in authority.renew_due(folder, RENEW_WITHIN_DAYS, VALID_DAYS):
+        if renewed != client and not renewed.name.startswith(NODE_PREFIX):
+            show(f"the certificate of {renewed.name} is renewed; give its holder {renewed}")
     return client
 
 

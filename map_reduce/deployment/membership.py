@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.cluster.findings import diagnose_ring
+from map_reduce.client.cluster.findings import Finding, diagnose_ring
 from map_reduce.client.cluster.ring_report import collect_ring_report
 from map_reduce.client.cluster.stop import send_admin_request
 from map_reduce.deployment.hosts import SshHost
@@ -20,9 +20,22 @@ from map_reduce.util.user_folders import cluster_file_path
 
 POLL_S = 0.3
 
+TELL_INTERVAL_S = 5.0
+"""A wait that lasts longer shows its reason, and then each new reason."""
+
+RESTART_ADVICE = (
+    "map-reduce ring shows more; to restart a node, run map-reduce down HOST and map-reduce up HOST"
+)
+"""The usual advice is for nodes that were started by hand."""
+
 
 def await_health(
-    deployment: Deployment, hosts: Sequence[SshHost], wait_s: float, *, complete: bool
+    deployment: Deployment,
+    hosts: Sequence[SshHost],
+    wait_s: float,
+    show: Callable[[str], None],
+    *,
+    complete: bool,
 ) -> list[str]:
     """Wait until these hosts are a healthy ring; return the problems that remain.
 
@@ -30,21 +43,26 @@ def await_health(
         complete: also wait for all copies, so that the ring can lose a node.
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
-    until_s = time.monotonic() + wait_s
+    until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
     while True:
         try:
             with open_cluster(str(addresses[0]), node_certs_folder(hosts[0])) as access:
                 report = collect_ring_report(access, addresses)
         except ClusterError as error:
-            problems = [str(error)]
+            findings = [Finding("ring", "", str(error))]
         else:
-            problems = [
-                "; ".join(filter(None, (finding.description, finding.advice)))
-                for finding in diagnose_ring(report, len(hosts), complete=complete)
-            ]
-        if not problems or time.monotonic() >= until_s:
-            return problems
+            findings = diagnose_ring(report, len(hosts), complete=complete)
+        if not findings or time.monotonic() >= until_s:
+            return [*map(_describe, findings)]
+        if time.monotonic() >= tell_at_s and findings[0].description != told:
+            tell_at_s, told = time.monotonic() + TELL_INTERVAL_S, findings[0].description
+            show(f"still waiting: {told}")
         time.sleep(POLL_S)
+
+
+def _describe(finding: Finding) -> str:
+    advice = RESTART_ADVICE if finding.word in ("ring", "nodes") else finding.advice
+    return "; ".join(filter(None, (finding.description, advice)))
 
 
 def accept_nodes(deployment: Deployment, host: SshHost) -> None:

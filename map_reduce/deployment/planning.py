@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
 from map_reduce.deployment.state import Deployment
 from map_reduce.errors import ConfigError
+from map_reduce.server.configs import ClusterConfig
 
 OWN_VARIABLES = (
     *("MR_HOST", "MR_PORT", "MR_BULK_PORT"),
     *("MR_CLUSTER_ID", "MR_CERTS_FOLDER", "MR_DATA_FOLDER"),
 )
 """``up`` sets these for each node."""
-
-FIXED_WHILE_UP = {"port": "--port", "folder": "--folder", "python_version": "Python's version"}
 
 SPARE_BYTES = 300 << 20
 """Free space beyond the installation: with less, a node takes no data and no tasks."""
@@ -59,7 +58,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     """What a host has told about itself.
 
     Attributes:
-        releases: those that are completely installed.
+        releases: those that are completely installed, and whose packages nobody has changed.
         certificates: a digest of those that it has.
         running: the setup of its node; None if no node runs.
     """
@@ -80,6 +79,16 @@ class HostPlan(NamedTuple):
     copy_certificates: bool
     start: bool
     restart: bool
+
+
+def choose_release(facts: HostFacts, name: str) -> str:
+    """Return the name under which a host has or gets a release. If somebody has changed the
+    packages of a running node, they are installed again beside these."""
+    in_use = facts.running.release if facts.running else ""
+    names = (name, f"{name}-again")
+    if intact := [name for name in names if name in facts.releases]:
+        return in_use if in_use in intact else intact[0]
+    return next(name for name in names if name != in_use)
 
 
 def plan_host(facts: HostFacts, setup: NodeSetup, certificates: str) -> HostPlan:
@@ -122,14 +131,25 @@ def apply_flags(
     changed = msgspec.structs.replace(deployment, **changes, environment=environment)
     if not 1024 <= changed.port < 65535:
         raise ConfigError(f"--port is {changed.port}; it must be between 1024 and 65534")
-    for field, title in FIXED_WHILE_UP.items():
-        old, new = getattr(deployment, field), getattr(changed, field)
-        if deployment.is_up and old != new:
+    before, after = _fixed_while_up(deployment), _fixed_while_up(changed)
+    for title in before:
+        if deployment.is_up and before[title] != after[title]:
             raise ConfigError(
-                f"{title} cannot change from {old} to {new} while the cluster is up; run "
-                "map-reduce down first"
+                f"{title} cannot change from {before[title]} to {after[title]} while the cluster "
+                "is up; run map-reduce down first"
             )
     return changed
+
+
+def _fixed_while_up(deployment: Deployment) -> dict[str, object]:
+    """Return what all nodes must change at once. Raises ConfigError if a setting is invalid."""
+    settings = ClusterConfig.from_environment(deployment.environment).settings()
+    return {
+        "--port": deployment.port,
+        "--folder": deployment.folder,
+        "Python's version": deployment.python_version,
+        **{f"the cluster-wide setting {name}": value for name, value in settings.items()},
+    }
 
 
 class ClosedPort(NamedTuple):
@@ -160,3 +180,13 @@ def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -
 def choose_replaced(lost: Iterable[str], named: Collection[str], added: int) -> list[str]:
     """Return the lost hosts to forget: one for each new host, and none that the user has named."""
     return [name for name in lost if name not in named][:added]
+
+
+def describe_halt(upgraded: Sequence[str], waiting: Sequence[str]) -> str:
+    """Return the message for an upgrade that has stopped, with the hosts whose nodes run."""
+    groups = {"upgraded": upgraded, "running as before": waiting}
+    states = "; ".join(f"{title}: {', '.join(names)}" for title, names in groups.items() if names)
+    return (
+        f"the upgrade has stopped ({states or 'no node runs'}); solve the problem or undo your "
+        "change (--env NAME= removes a variable), and run map-reduce up again"
+    )

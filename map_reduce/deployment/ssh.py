@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import os
 import queue
+import re
 import shlex
 import shutil
 import subprocess
@@ -38,24 +40,28 @@ OPTIONS = (
     *("ClearAllForwardings=yes", "RemoteCommand=none"),
 )
 
-CURES = {
-    "IDENTIFICATION HAS CHANGED": "its host key has changed; find out why, and correct known_hosts",
+REFUSALS = {
+    "IDENTIFICATION HAS CHANGED": "a host key has changed; run ssh {name} to see which, find out "
+    "why, and correct known_hosts",
     "Host key verification failed": "run ssh {name} once, and check and accept its host key",
-    "Permission denied": "load your key with ssh-add, or install it with ssh-copy-id {name}",
-    "Could not resolve": "correct the name, or describe the host in ~/.ssh/config",
-    "": "check that the host is on, and that ssh {name} works",
+    "Permission denied (": "load your key with ssh-add, or install it with ssh-copy-id {name}",
 }
-"""What to do, by the words in the message of ssh."""
+"""What to do if a server answers but there is no login, by the words in the message of ssh."""
+
+_CONSEQUENCE = re.compile("closed by UNKNOWN|kex_exchange_identification|stdio forwarding failed")
+"""With a jump host, such lines follow the one that tells the cause."""
 
 
 class HostUnreachableError(HostError):
-    """ssh cannot connect to a host, or has lost the connection."""
+    """A host does not answer ssh, or has stopped answering."""
 
 
 def ssh_command(deployment: Deployment, name: str) -> list[str]:
     """Return the command that starts the right Python on a host, and runs the source it is sent."""
     version = deployment.python_version
-    pythons = [deployment.python] if deployment.python else [f"python{version}", "python3"]
+    # uv installs into ~/.local/bin, which is rarely on the PATH of a command that ssh runs.
+    usual = [f"python{version}", "python3", f"~/.local/bin/python{version}"]
+    pythons = [deployment.python] if deployment.python else usual
     fits = f"import sys; assert sys.version_info[:2] == ({version.replace('.', ', ')})"
     run = "import sys; s = sys.stdin.buffer; exec(s.read(int(s.readline())))"
     script = (
@@ -73,8 +79,8 @@ def ssh_command(deployment: Deployment, name: str) -> list[str]:
     ]
 
 
-def explain_exit(deployment: Deployment, name: str, status: int, errors: str) -> HostError:
-    """Return the error for a connection that has ended with this status and standard error."""
+def explain_exit(deployment: Deployment, name: str, status: int, output: str) -> HostError:
+    """Return the error for a connection that has ended with this status and these messages."""
     version = deployment.python_version
     if status == NO_PYTHON_STATUS:
         where = f"at {deployment.python}" if deployment.python else "on its PATH"
@@ -82,11 +88,20 @@ def explain_exit(deployment: Deployment, name: str, status: int, errors: str) ->
             f"has no Python {version} {where}; install it (without root: uv python install "
             f"{version}), or name it with --python"
         )
-    last_line = [f"status {status}", *errors.strip().splitlines()][-1].strip()
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    causes = [line for line in lines if not _CONSEQUENCE.search(line)]
+    cause = (causes or lines or [f"status {status}"])[-1]
     if status != SSH_FAILED_STATUS:
-        return HostError(f"its command has ended ({last_line}); check that ssh {name} true works")
-    cure = next(cure for words, cure in CURES.items() if words in errors)
-    return HostUnreachableError(f"cannot be reached ({last_line}); {cure.format(name=name)}")
+        return HostError(f"its command has ended ({cause}); check that ssh {name} true works")
+    for words, cure in REFUSALS.items():
+        if words in output:
+            return HostError(f"ssh cannot log in ({cause}); {cure.format(name=name)}")
+    cure = f"check that the host is on, and that ssh {name} works"
+    if os.path.isfile(name):
+        cure = f"for a file of hosts, write --hosts {name}"
+    elif "Could not resolve" in cause:
+        cure = "correct the name, or describe the host in ~/.ssh/config"
+    return HostUnreachableError(f"cannot be reached ({cause}); {cure}")
 
 
 class SshConnection:
@@ -101,6 +116,7 @@ class SshConnection:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
+                start_new_session=True,  # Ctrl-C is for us; and jump hosts ignore BatchMode
             )
         except OSError as error:
             self._errors.close()
@@ -111,6 +127,7 @@ class SshConnection:
         assert self._process.stdin is not None
         self._input = self._process.stdin
         self._source = inspect.getsource(agent).encode()  # until it has been sent
+        self._last_output = b""  # of the login shell
         self._replies: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
         threading.Thread(target=self._read_replies, name=f"ssh {name}", daemon=True).start()
 
@@ -122,6 +139,8 @@ class SshConnection:
                 for line in output:
                     if line.startswith(mark) and line.endswith(b"\n"):
                         self._replies.put(json.loads(line[len(mark) :]))
+                    elif line.strip():
+                        self._last_output = line
         finally:
             self._replies.put(None)
 
@@ -162,8 +181,8 @@ class SshConnection:
         if (status := self._await_end()) < 0:
             return explain_exit(self._deployment, self._name, SSH_FAILED_STATUS, "no answer")
         self._errors.seek(0)
-        errors = self._errors.read().decode(errors="replace")
-        return explain_exit(self._deployment, self._name, status, errors)
+        output = (self._errors.read() or self._last_output).decode(errors="replace")
+        return explain_exit(self._deployment, self._name, status, output)
 
     def _await_end(self) -> int:
         try:

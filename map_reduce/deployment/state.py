@@ -19,6 +19,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.util.user_folders import state_folder
 
 STATE_NAME = "deployment.json"
+NODE_PREFIX = "node-"
 
 
 class Deployment(msgspec.Struct, frozen=True):
@@ -63,7 +64,7 @@ def certs_folder() -> Path:
 
 
 def node_certs_folder(host: SshHost) -> Path:
-    return certs_folder() / f"node-{host.address.replace(':', '-')[:58]}"
+    return certs_folder() / f"{NODE_PREFIX}{host.address.replace(':', '-')[:58]}"
 
 
 @contextlib.contextmanager
@@ -82,10 +83,12 @@ def lock_deployment() -> Iterator[Deployment]:
             raise ConfigError(
                 "another map-reduce up or down is running; wait until it has ended"
             ) from None
-        yield _read_deployment(folder / STATE_NAME)
+        yield read_deployment()
 
 
-def _read_deployment(path: Path) -> Deployment:
+def read_deployment() -> Deployment:
+    """Raises ConfigError if the file is damaged."""
+    path = deployment_folder() / STATE_NAME
     if not path.exists():
         return Deployment()
     try:

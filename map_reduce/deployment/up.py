@@ -17,11 +17,13 @@ from map_reduce.deployment.hosts import HostError, SshHost, merge_hosts
 from map_reduce.deployment.issuing import issue_certificates
 from map_reduce.deployment.membership import accept_nodes, await_health, use_cluster
 from map_reduce.deployment.planning import ClosedPort, HostPlan, HostPlatform, NodeSetup
-from map_reduce.deployment.release import HostRelease, build_release, read_requirements
+from map_reduce.deployment.release import HostRelease, build_release
+from map_reduce.deployment.requirements import read_requirements
 from map_reduce.deployment.state import (
     Deployment,
     deployment_folder,
     node_certs_folder,
+    read_deployment,
     save_deployment,
 )
 from map_reduce.errors import ConfigError
@@ -42,7 +44,7 @@ def bring_up(
         read_requirements(Path(deployment.requirements))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
         problems = Rollout(deployment, fleet, wait_s, show).run([host.name for host in named])
-        return [*(f"{name}: {error}" for name, error in fleet.failures.items()), *problems]
+        return [*fleet.describe_failures(), *problems]
 
 
 class Rollout:
@@ -55,35 +57,29 @@ class Rollout:
         self._wait_s, self._show = wait_s, show
         self._releases: dict[HostPlatform, HostRelease] = {}
         self._plans: dict[str, HostPlan] = {}
-        self._running: set[str] = set()
 
     def run(self, named: Sequence[str]) -> list[str]:
         """Do all steps, and return the problems of the ring."""
         fleet, known = self._fleet, {host.name for host in self._deployment.hosts}
         fleet.connect()
         self._check_addresses()
-        self._running = {name for name in fleet.usable if fleet.facts[name].running}
         self._check_ports()
-        client_certs = issue_certificates(fleet.hosts[name] for name in fleet.usable)
-        with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
-            self._build_releases(Path(folder))
-            fleet.for_each(fleet.usable, self._prepare)
-        if fleet.usable:
-            self._remember({*known, *fleet.usable})  # first, so that down finds all after Ctrl-C
+        client_certs = issue_certificates((fleet.hosts[name] for name in fleet.usable), self._show)
+        self._prepare_all(known)
         fleet.for_each([name for name in fleet.usable if self._plans[name].start], self._start)
-        if not self._running:
+        if not fleet.running:
             return ["no node is running"]
-        replaced = self._forget_replaced(named, added=len(self._running - known))
+        self._forget_replaced(named, added=len(fleet.running - known))
         use_cluster(self._deployment, client_certs)
         self._show("waiting until the ring is healthy")
         if problems := self._restart_outdated():
             return problems
-        is_whole = len(self._running) == len(self._deployment.hosts)
+        is_whole = len(fleet.running) == len(self._deployment.hosts)
         if problems := self._await_health(complete=is_whole):
             return problems
-        if replaced:
+        if is_whole:  # the ring can still expect hosts that were replaced or removed
             accept_nodes(self._deployment, self._running_hosts()[0])
-        count = len(self._running)
+        count = len(fleet.running)
         self._show(
             f"{count} node{'s are' if count > 1 else ' is'} up, and scripts on this machine use "
             f"this cluster{'' if count > 2 else '; it needs three nodes to survive a loss'}"
@@ -109,20 +105,20 @@ class Rollout:
         closed: list[ClosedPort] = []
 
         def try_from_here(name: str) -> None:
-            if name not in self._running:
+            if name not in fleet.running:
                 fleet.request(name, "listen", ports=ports)
             for address, port, why in find_closed((fleet.hosts[name].address, p) for p in ports):
                 raise HostError(
                     f"port {port} of {address} is closed to this machine ({why}); allow the ports "
                     f"{ports[0]} and {ports[1]} in its firewall, or name another address as in "
-                    f"{name}=ADDRESS"
+                    f"{name}=ADDRESS; if only a jump host reaches it, run up and your scripts there"
                 )
 
         def try_from_host(name: str) -> None:
             others = {
                 fleet.hosts[other].address: other
                 for other in listening
-                if other != name and not {name, other} <= self._running
+                if other != name and not {name, other} <= fleet.running
             }
             targets = [(address, port) for address in others for port in ports]
             for address, port, why in fleet.request(name, "try_ports", targets=targets):
@@ -131,45 +127,64 @@ class Rollout:
         fleet.for_each(fleet.usable, try_from_here)
         listening = fleet.usable
         fleet.for_each(listening, try_from_host)
-        for name, text in planning.blame_closed_ports(sorted(closed), self._running).items():
+        for name, text in planning.blame_closed_ports(sorted(closed), fleet.running).items():
             fleet.fail(name, HostError(text))
+
+    def _prepare_all(self, known: set[str]) -> None:
+        """Install what is missing, and remember the flags and the hosts that can be used."""
+        fleet, earlier = self._fleet, read_deployment()
+        with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
+            self._build_releases(Path(folder))
+            self._remember({*known, *fleet.usable})  # first, so that down finds all after Ctrl-C
+            fleet.for_each(fleet.usable, self._prepare)
+        if fleet.usable:
+            self._remember({*known, *fleet.usable})
+        else:  # nothing has changed, so the flags can still be corrected
+            save_deployment(earlier)
 
     def _build_releases(self, folder: Path) -> None:
         fleet, path = self._fleet, self._deployment.requirements
         for platform in {fleet.facts[name].platform for name in fleet.usable}:
             self._show(f"collecting the packages for {platform.machine}")
             try:
-                self._releases[platform] = build_release(
+                release = self._releases[platform] = build_release(
                     platform,
                     Path(path) if path else None,
                     Path(tempfile.mkdtemp(dir=folder)),
                     deployment_folder() / "wheels",
                 )
             except HostError as error:
-                for name in fleet.usable:
-                    if fleet.facts[name].platform == platform:
-                        fleet.fail(name, error)
+                names = [name for name in fleet.usable if fleet.facts[name].platform == platform]
+                if names == fleet.usable:
+                    raise ConfigError(f"{error}. No host has been changed") from error
+                for name in names:
+                    fleet.fail(name, error)
+            else:
+                for difference in release.differences:
+                    self._show(f"{difference}; change the requirements, or install them here too")
 
     def _setup(self, name: str) -> NodeSetup:
-        release = self._releases[self._fleet.facts[name].platform]
-        return NodeSetup(release.name, self._deployment.environment)
+        facts = self._fleet.facts[name]
+        release = planning.choose_release(facts, self._releases[facts.platform].name)
+        return NodeSetup(release, self._deployment.environment)
 
     def _prepare(self, name: str) -> None:
         """Do all that does not disturb a running node."""
         fleet, facts = self._fleet, self._fleet.facts[name]
         release = self._releases[facts.platform]
         certificates = read_certificates(node_certs_folder(fleet.hosts[name]))
-        plan = planning.plan_host(facts, self._setup(name), digest_files(certificates))
+        setup = self._setup(name)
+        plan = planning.plan_host(facts, setup, digest_files(certificates))
         self._plans[name] = plan
         if plan.install:
             if problem := planning.lack_of_room(facts, release.installed_bytes):
                 raise HostError(problem)
             fleet.say(name, f"installing map-reduce {VERSION}")
-            if not fleet.request(name, "install", release.wheels, release=release.name):
+            if not fleet.request(name, "install", release.wheels, release=setup.release):
                 fleet.say(
                     name,
-                    "has no compiled part, so jobs are slower there; run up from a clone, "
-                    "and give the host a C compiler and Python's headers",
+                    "has no compiled part, so jobs are slower there; install map-reduce here "
+                    "from a clone, and give the host a C compiler and Python's headers",
                 )
         if plan.copy_certificates:
             fleet.say(name, "copying certificates")
@@ -182,15 +197,14 @@ class Rollout:
         self._deployment = msgspec.structs.replace(self._deployment, hosts=hosts, is_up=True)
         save_deployment(self._deployment)
 
-    def _forget_replaced(self, named: Sequence[str], added: int) -> list[str]:
+    def _forget_replaced(self, named: Sequence[str], added: int) -> None:
         fleet = self._fleet
-        lost = filter(fleet.is_lost, list(fleet.failures)) if added else ()
-        replaced = planning.choose_replaced(lost, named, added)
+        replaced = planning.choose_replaced(filter(fleet.is_lost, fleet.hosts), named, added)
         for name in replaced:
             fleet.say(name, "is lost, and a new host has replaced it")
             del fleet.failures[name], fleet.hosts[name]
-        self._remember({host.name for host in self._deployment.hosts} - {*replaced})
-        return replaced
+        if replaced:
+            self._remember({host.name for host in self._deployment.hosts} - {*replaced})
 
     def _start(self, name: str) -> None:
         self._fleet.say(name, "starting its node")
@@ -208,10 +222,10 @@ class Rollout:
         seeds = [
             deployment.node_address(host)
             for host in deployment.hosts
-            if host.name not in fleet.failures or host.name in self._running
+            if host.name not in fleet.failures or host.name in fleet.running
         ]
         fleet.request(name, "start", setup=msgspec.to_builtins(setup), own=own, seeds=seeds)
-        self._running.add(name)
+        fleet.running.add(name)
         fleet.say(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
 
     def _restart_outdated(self) -> list[str]:
@@ -223,30 +237,30 @@ class Rollout:
             if not problems:
                 fleet.for_each([name], self._restart)
             if problems or name in fleet.failures:
-                return [
-                    *problems,
-                    f"the upgrade has stopped before {', '.join(outdated[done:])}; solve the "
-                    "problem and run up again, or run down and then up",
-                ]
+                waiting = [name for name in outdated[done:] if name in fleet.running]
+                return [*problems, planning.describe_halt(outdated[:done], waiting)]
         return []
 
     def _restart(self, name: str) -> None:
         self._fleet.say(name, "stopping its node for the upgrade")
         self._fleet.request(name, "stop")
-        self._running.discard(name)
+        self._fleet.running.discard(name)
         try:
             self._start(name)
-        except HostError:
-            if (earlier := self._fleet.facts[name].running) and name not in self._running:
+        except HostError as error:
+            if (earlier := self._fleet.facts[name].running) and name not in self._fleet.running:
                 self._fleet.say(name, "going back to what it ran")
-                self._start_with(name, earlier)
+                try:
+                    self._start_with(name, earlier)
+                except HostError as second:
+                    raise HostError(f"{error}; and it could not go back: {second}") from second
             raise
 
     def _running_hosts(self) -> list[SshHost]:
         """Those that have failed come last: the ring is asked through the first."""
-        names = sorted(self._running, key=lambda name: (name in self._fleet.failures, name))
+        names = sorted(self._fleet.running, key=lambda name: (name in self._fleet.failures, name))
         return [self._fleet.hosts[name] for name in names]
 
     def _await_health(self, *, complete: bool) -> list[str]:
         hosts = self._running_hosts()
-        return await_health(self._deployment, hosts, self._wait_s, complete=complete)
+        return await_health(self._deployment, hosts, self._wait_s, self._show, complete=complete)

@@ -1,5 +1,8 @@
 """Hosts with real ssh servers, each with its own network namespace, user and home folder.
 
+Their names are aliases in the configuration of ssh, their homes have awkward names, and their login
+shell prints a greeting.
+
 This mounts over /etc/passwd, so it is only for the namespaces that scripts/test_up makes.
 """
 
@@ -17,11 +20,22 @@ from map_reduce._version import PYTHON
 FOLDER = Path("/run/hosts")
 FIRST_UID = 61000
 
+IPV6_ONLY = "d"
+"""The ssh server of this host listens only on IPv6."""
+
+JUMP_HOST = "gate"
+BEHIND_JUMP_HOST = ("a", "off")
+
+
+def ipv6_address(namespace):
+    return f"fd00::{namespace.address.rpartition('.')[2]}"
+
 
 class Machine:
     def __init__(self, name, namespace, uid):
         self.name, self.namespace, self.uid = name, namespace, uid
-        self.home = FOLDER / name
+        self.home = FOLDER / f"{name}'s home"
+        self.address = namespace.address if name != IPV6_ONLY else ipv6_address(namespace)
         self.server = None
 
     def boot(self, *, python=True):
@@ -30,7 +44,7 @@ class Machine:
             variables = "PATH=/run/python/bin:/usr/bin:/bin LD_LIBRARY_PATH=/run/python/lib"
         config = FOLDER / f"{self.name}.conf"
         config.write_text(
-            f"ListenAddress {self.namespace.address}\nHostKey {FOLDER}/host_key\nPidFile none\n"
+            f"ListenAddress {self.address}\nHostKey {FOLDER}/host_key\nPidFile none\n"
             f"AuthorizedKeysFile {FOLDER}/user_key.pub\nStrictModes no\nUsePAM no\n"
             f"PasswordAuthentication no\nSetEnv {variables}\n"
         )
@@ -83,15 +97,22 @@ def machines(names):
             name: Machine(name, namespace, FIRST_UID + number)
             for number, (name, namespace) in enumerate(zip(names, namespaces, strict=True))
         }
+        for namespace in (client, *namespaces):
+            address = f"{ipv6_address(namespace)}/64"
+            run_tool(*namespace.command("ip", "address", "add", address, "dev", "uplink", "nodad"))
         users = Path("/etc/passwd").read_text()
-        config = known = ""
+        shell = FOLDER / "talkative_shell"
+        shell.write_text('#!/bin/sh\nprintf Welcome; echo Be nice >&2; exec /bin/sh "$@"\n')
+        shell.chmod(0o755)
+        config = f"Host {' '.join(BEHIND_JUMP_HOST)}\n ProxyJump {JUMP_HOST}\n"
+        known = ""
         for name, host in hosts.items():
             host.home.mkdir()
             os.chown(host.home, host.uid, host.uid)
-            users += f"user-{name}:*:{host.uid}:{host.uid}::{host.home}:/bin/sh\n"
-            config += f"Host {name}\n HostName {host.namespace.address}\n User user-{name}\n"
+            users += f"user-{name}:*:{host.uid}:{host.uid}::{host.home}:{shell}\n"
+            config += f"Host {name}\n HostName {host.address}\n User user-{name}\n"
             if name != "stranger":
-                known += f"{host.namespace.address} {(FOLDER / 'host_key.pub').read_text()}"
+                known += f"{host.address} {(FOLDER / 'host_key.pub').read_text()}"
         (FOLDER / "passwd").write_text(users)
         (FOLDER / "passwd").chmod(0o644)
         run_tool("mount", "--bind", str(FOLDER / "passwd"), "/etc/passwd")

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -10,7 +11,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from ssh_hosts import FOLDER, machines
+from ssh_hosts import FOLDER, JUMP_HOST, machines
 
 import map_reduce
 from lib.namespaces import run_tool
@@ -41,6 +42,13 @@ with ServerInterface() as server:
     print(sum(result.values()), *result, sep=";")
 """
 
+NEWER_VERSION = """
+import os, sys
+VERSION = "99.0"
+if "node" in sys.orig_argv and os.path.exists(os.path.expanduser("~/refuse")):
+    sys.exit("not on this host")
+"""
+
 
 class Client:
     """A user at a machine of the network."""
@@ -63,6 +71,7 @@ class Client:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
+            start_new_session=True,
         )
 
     def run(self, *arguments, status=0):
@@ -72,6 +81,16 @@ class Client:
         print(f"$ map-reduce {' '.join(arguments)}\n{output}[{time.monotonic() - started_s:.1f} s]")
         assert process.returncode == status
         return output
+
+    def interrupt(self, words, *arguments):
+        """Press Ctrl-C when the command has shown these words."""
+        process = self.start("-m", "map_reduce", *arguments)
+        assert any(words in line for line in process.stdout)
+        os.killpg(process.pid, signal.SIGINT)
+        output = process.stdout.read()
+        assert process.wait() == 130
+        assert "run the same command again" in output
+        assert "FAILED" not in output
 
     def run_job(self):
         return self.start("job.py", "/").communicate()[0].splitlines()[-1]
@@ -90,7 +109,7 @@ class Client:
         package = self.folder / "newer" / "map_reduce"
         shutil.copytree(Path(map_reduce.__file__).parent, package)
         with open(package / "_version.py", "a") as file:
-            file.write('VERSION = "99.0"\n')
+            file.write(NEWER_VERSION)
         self.environment["PYTHONPATH"] = str(package.parent)
 
 
@@ -100,7 +119,7 @@ def node_pids(*hosts):
 
 def test_the_life_of_a_cluster(tmp_path):
     unfit = ["off", "stranger", "bare", "full", "walled"]
-    with machines([*"abcd", *unfit]) as (namespace, hosts):
+    with machines([*"abcd", JUMP_HOST, *unfit]) as (namespace, hosts):
         client = Client(namespace, tmp_path)
         a, b, c, d = map(hosts.get, "abcd")
         full = hosts["full"]
@@ -113,7 +132,8 @@ def test_the_life_of_a_cluster(tmp_path):
 
         client.require_greeting(1, "hello")
         flags = [f"--ssh-config={FOLDER}/ssh_config", "--requirements=requirements.txt"]
-        assert "3 nodes are up" in client.run("up", *"abc", *flags, "--env=MR_SLOTS=1")
+        client.interrupt("installing", "up", *"abc", *flags, "--env=MR_SLOTS=1")
+        assert "3 nodes are up" in client.run("up")
         first = client.run_job()
         assert first.startswith(f"435;hello {map_reduce.__version__} ")
         assert first.endswith(" True True" if native.compiled else " True")
@@ -129,11 +149,23 @@ def test_the_life_of_a_cluster(tmp_path):
             line.split(": ", 2)[1:] for line in output.splitlines() if line[:11] == "map-reduce:"
         )
         assert [*sorted(problems)] == sorted(unfit)
+        assert "Connection refused" in problems["off"]
         assert "ssh off works" in problems["off"]
         assert "accept its host key" in problems["stranger"]
         assert "has no Python" in problems["bare"]
         assert "has no room" in problems["full"]
         assert "port 9001" in problems["walled"]
+
+        # A node whose host has another key goes on, and is counted.
+        known_hosts = FOLDER / "known_hosts"
+        keys = known_hosts.read_text()
+        host_key, other_key = ((FOLDER / f"{n}_key.pub").read_text() for n in ("host", "user"))
+        known_hosts.write_text(keys.replace(f"{c.address} {host_key}", f"{c.address} {other_key}"))
+        output = client.run("up", status=1)
+        assert "a host key has changed" in output
+        assert "3 nodes are up" in output
+        assert "its node still runs" in client.run("down", "c", status=1)
+        known_hosts.write_text(keys)
 
         # A host restarts, and the certificate of another is about to end.
         c.kill()
@@ -150,21 +182,35 @@ def test_the_life_of_a_cluster(tmp_path):
         assert "a new host has replaced it" in client.run("up", *"acd")
         client.run("ring", "--wait=60")
 
-        # All nodes are upgraded while a job runs.
+        # All nodes are upgraded while a job runs, though one refuses at first, and Ctrl-C comes.
         gate = FOLDER / "gate"
         job = client.start("job.py", gate)
         assert "submitted\n" in job.stdout
         client.upgrade()
         client.require_greeting(2, "welcome")
-        assert client.run("up").count("stopping its node for the upgrade") == 3
+        (c.home / "refuse").touch()
+        output = client.run("up", status=1)
+        assert "not on this host" in output
+        assert "(upgraded: a; running as before: c, d)" in output
+        client.run("ring", "--wait=60")
+        (c.home / "refuse").unlink()
+        client.interrupt("stopping its node", "up")
+        assert "3 nodes are up" in client.run("up")
         gate.touch()
         assert job.communicate()[0].splitlines()[-1].startswith("435;welcome 99.0 ")
 
         client.run("down", "d", "--delete-data")
         assert not d.programs()
-        client.run("down")
-        assert not [*a.programs(), *c.programs()]
+
+        # A host is lost before the end. Later, nobody expects it.
+        c.kill()
+        assert "if it is gone, run map-reduce down c" in client.run("down", status=1)
+        assert not a.programs()
         assert a.node_file("data/records/journal").exists()
         assert not (tmp_path / ".local/state/map-reduce/cluster.json").exists()
+        client.run("down", "c")
+        assert "1 node is up" in client.run("up", "--port=9100")
+        client.run("ring", "--wait=60")
         client.run("down", "--delete-data")
-        assert not [path for host in (a, c, d) for path in host.home.rglob("*") if path.is_file()]
+        assert not a.programs()
+        assert not [path for host in (a, d) for path in host.home.rglob("*") if path.is_file()]

@@ -1,5 +1,6 @@
 """What ``up`` decides, and how names reach ssh; without any host."""
 
+import os
 import subprocess
 import sys
 import zipfile
@@ -7,12 +8,18 @@ import zipfile
 import msgspec
 import pytest
 
+from map_reduce._version import PYTHON
 from map_reduce.deployment import planning
 from map_reduce.deployment.agent import StepError, unpack_wheel
 from map_reduce.deployment.hosts import SshHost, merge_hosts, parse_host, parse_hosts_file
 from map_reduce.deployment.planning import ClosedPort, HostFacts, HostPlatform, NodeSetup
-from map_reduce.deployment.release import read_requirements
-from map_reduce.deployment.ssh import NO_PYTHON_STATUS, ssh_command
+from map_reduce.deployment.requirements import read_requirements
+from map_reduce.deployment.ssh import (
+    NO_PYTHON_STATUS,
+    HostUnreachableError,
+    explain_exit,
+    ssh_command,
+)
 from map_reduce.deployment.state import Deployment
 from map_reduce.errors import ConfigError
 
@@ -51,6 +58,48 @@ def test_the_name_of_python_stays_text_for_the_hosts_shell(tmp_path):
     assert run(tmp_path / "missing").returncode == NO_PYTHON_STATUS
 
 
+def test_a_python_that_uv_has_installed_is_found(tmp_path):
+    (tmp_path / ".local/bin").mkdir(parents=True)
+    (tmp_path / f".local/bin/python{PYTHON}").symlink_to(sys.executable)
+    command = ["/bin/sh", "-c", ssh_command(Deployment(), "a")[-1]]
+    bare = {**os.environ, "PATH": "/nowhere"}
+    assert subprocess.check_output(command, input=b"8\nprint(7)", cwd=tmp_path, env=bare) == b"7\n"
+
+
+@pytest.mark.parametrize(
+    ("output", "words", "is_unreachable"),
+    [
+        ("No route to host\r\nConnection closed by UNKNOWN port 65535", "(No route to host)", True),
+        ("Permission denied to guests\nConnection timed out", "that the host is on", True),
+        ("al@a: Permission denied (publickey).", "ssh-copy-id a", False),
+        ("Could not resolve hostname a", "correct the name", True),
+    ],
+)
+def test_the_cause_is_found_among_the_messages_of_ssh(output, words, is_unreachable):
+    error = explain_exit(Deployment(), "a", 255, output)
+    assert words in str(error)
+    assert isinstance(error, HostUnreachableError) == is_unreachable
+
+
+def test_a_file_in_place_of_a_host_is_recognised():
+    assert "--hosts" in str(explain_exit(Deployment(), __file__, 255, "Could not resolve"))
+
+
+@pytest.mark.parametrize(
+    ("intact", "in_use", "chosen"),
+    [
+        ((), "old", "new"),
+        (("new",), "new", "new"),
+        ((), "new", "new-again"),
+        (("new", "new-again"), "new-again", "new-again"),
+        ((), "new-again", "new"),
+    ],
+)
+def test_packages_are_never_installed_over_those_in_use(intact, in_use, chosen):
+    facts = msgspec.structs.replace(CURRENT, releases=intact, running=NodeSetup(in_use, {}))
+    assert planning.choose_release(facts, "new") == chosen
+
+
 @pytest.mark.parametrize(
     ("facts", "steps"),
     [
@@ -83,6 +132,8 @@ def test_flags_change_what_is_remembered():
     for changes in ({"port": 9100}, {"python_version": "3.9"}):
         with pytest.raises(ConfigError, match="down first"):
             planning.apply_flags(known, changes, ())
+    with pytest.raises(ConfigError, match=r"setting replicas .* down first"):
+        planning.apply_flags(known, {}, ["MR_DHT_REPLICATION_SIZE=2"])
     with pytest.raises(ConfigError, match="up sets this"):
         planning.apply_flags(known, {}, ["MR_PORT=1"])
 
