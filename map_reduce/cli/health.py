@@ -137,7 +137,7 @@ def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, li
         node = Address.parse(address)
         node_status = access.peers.request(node, GetNode(), NodeStatus)
         findings = worst_first(
-            Finding(problem.word, address, problem.text) for problem in node_status.problems
+            Finding.of_problem(problem, address) for problem in node_status.problems
         )
         if findings and findings[0].word == "ring":
             return f"{address} answers", findings

@@ -7,6 +7,7 @@ import json
 import sys
 
 from map_reduce.cli.exit_status import EXIT_FAILED
+from map_reduce.client.cluster.health import check_health
 from map_reduce.client.history.listing import format_job_list
 from map_reduce.client.history.logs import print_logs
 from map_reduce.client.history.records import find_job_record
@@ -16,6 +17,7 @@ from map_reduce.client.history.replay import (
     replay_call,
     select_call,
 )
+from map_reduce.session.cluster import Session
 
 
 def list_jobs(options: argparse.Namespace) -> int:
@@ -32,8 +34,13 @@ def list_jobs(options: argparse.Namespace) -> int:
 
 
 def show_job(options: argparse.Namespace) -> int:
-    """Print everything that is known about a job."""
-    record = find_job_record(options.address, options.certs_folder, options.job)
+    """Print the problems of the cluster, and everything that is known about a job."""
+
+    def print_problems(access: Session) -> None:
+        if not options.json and not (health := check_health(access)).healthy:
+            print(health, end="\n\n", flush=True)
+
+    record = find_job_record(options.address, options.certs_folder, options.job, print_problems)
     print(json.dumps(record.as_dict(), indent=1) if options.json else record)
     return 0
 

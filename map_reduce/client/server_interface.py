@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from map_reduce import errors
     from map_reduce import job as job_api
-    from map_reduce.client import handle, interrupts, launch, submission, task_output
+    from map_reduce.client import handle, health_notice, interrupts, launch, submission, task_output
     from map_reduce.client.cluster import health as cluster_health
     from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.health import ClusterHealth
@@ -63,6 +63,7 @@ else:
     errors = LazyModule("map_reduce.errors")
     job_api = LazyModule("map_reduce.job")
     handle = LazyModule("map_reduce.client.handle")
+    health_notice = LazyModule("map_reduce.client.health_notice")
     collection = LazyModule("map_reduce.pipeline.collection")
     runner = LazyModule("map_reduce.pipeline.runner")
     staged_jobs = LazyModule("map_reduce.pipeline.staged_jobs")
@@ -101,7 +102,8 @@ class ServerInterface:
             this machine.
         slots: number of worker processes of an embedded node; by default one for each processor.
         progress: whether to show a progress bar; None: on terminals only.
-        quiet: do not say on standard error which cluster is used, and what was recognised in files.
+        quiet: do not say on standard error which cluster is used, which problems it has, and what
+            was recognised in files.
         prints: file for what functions print on an embedded node, each line labelled with its task.
             None: standard output and standard error, with labels only on terminals and in
             notebooks. On a cluster, use :meth:`JobHandle.logs`.
@@ -139,6 +141,8 @@ class ServerInterface:
         self._finalizer.atexit = False
         if not quiet and sys.stderr is not None:
             print(f"map-reduce: {self.where}", file=sys.stderr)
+            if not self._access.is_embedded:
+                health_notice.greet(self._access)
 
     @property
     def is_embedded(self) -> bool:

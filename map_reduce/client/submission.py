@@ -81,11 +81,12 @@ from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.util.user_name import user_name
 
 if TYPE_CHECKING:
-    from map_reduce.client import package_check
+    from map_reduce.client import health_notice, package_check
     from map_reduce.client.caching import jobs as cached_jobs
     from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for jobs that use installed packages, have a cache, or sort
+else:  # only for jobs that run on a ring, have a cache, or sort
+    health_notice = LazyModule("map_reduce.client.health_notice")
     package_check = LazyModule("map_reduce.client.package_check")
     cached_jobs = LazyModule("map_reduce.client.caching.jobs")
     key_sampling = LazyModule("map_reduce.client.inputs.key_sampling")
@@ -152,6 +153,8 @@ def submit(
             "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
             "by itself. Limit the engine's own workers, or run the job on a ring"
         )
+    if not access.is_embedded:
+        health_notice.tell_new_problems(access)
     lookup = None if job.options.caching is None else cached_jobs.open_lookup(access, job)
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled

@@ -93,12 +93,23 @@ class JobLine(msgspec.Struct, frozen=True, array_like=True):
     title: str = ""
 
 
+class MissingNode(msgspec.Struct, frozen=True, array_like=True):
+    """A node that was in the ring, and is expected back."""
+
+    address: Address  # its last one
+    since_s: float  # when the reporting node first missed it, in seconds since 1970
+    is_frozen: bool = False  # it accepts connections, but does not answer
+    is_address_taken: bool = False  # another node listens there
+    distrust: str = ""  # it runs, but its certificates are not accepted, for this reason
+
+
 class HealthProblem(msgspec.Struct, frozen=True, array_like=True):
     """A problem that needs people: a word for programs, to which ``cli/health.py`` gives an exit
     status, and a text for people."""
 
     word: str
     text: str
+    missing: tuple[MissingNode, ...] = ()  # of the word "nodes", if their addresses are known
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True):

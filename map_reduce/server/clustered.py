@@ -16,7 +16,7 @@ from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.ended_jobs import DiskEndedJobs
 from map_reduce.blocks.repair import BlockRepair, RepairPace
 from map_reduce.blocks.store import BlockStore
-from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.errors import ClusterError, NotTrusted, Unreachable
 from map_reduce.jobs.master.directory import NodeDirectory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
@@ -28,7 +28,7 @@ from map_reduce.records.steps import execute_record_effect
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.service import RingService
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.health import NodeHealth
+from map_reduce.server.health import NodeHealth, Probe
 from map_reduce.server.node_count import NodeCounter
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import Peers
@@ -54,15 +54,17 @@ def build_ring(peers: Peers, clock: Clock, cluster: ClusterConfig) -> RingServic
     return RingService(member, peers, clock, interval_s=cluster.stabilize_interval_s)
 
 
-def is_frozen(peers: Peers, address: Address) -> bool:
-    """Whether a program accepts connections at the address, but does not answer."""
+def probe(peers: Peers, address: Address) -> Probe:
+    """Find out whether a program still runs at the address of a missing node."""
     try:
         peers.send(address, Ping(), FROZEN_S)
+    except NotTrusted as error:
+        return Probe(distrust=str(error).removeprefix(f"{address}: "))
     except Unreachable as error:
-        return error.connected
+        return Probe(is_frozen=error.connected)
     except ClusterError:
-        return False
-    return False
+        return Probe()
+    return Probe()
 
 
 class ClusterServices:
@@ -127,7 +129,7 @@ class ClusterServices:
             expires_at_s=expires_at_s,
             now_s=clock.now_s,
             loops=loops,
-            is_frozen=partial(is_frozen, peers),
+            probe=partial(probe, peers),
         )
         self.record_repair = RecordRepair(
             carry_out=partial(execute_record_effect, records),

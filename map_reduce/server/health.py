@@ -10,13 +10,14 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.repair import BlockRepair
-from map_reduce.messages import HealthProblem
+from map_reduce.messages import HealthProblem, MissingNode
 from map_reduce.messages.identifiers import Address
 from map_reduce.records.replica import LocalReplica
-from map_reduce.server.node_count import NodeCounter
+from map_reduce.server.node_count import NodeCount, NodeCounter
 from map_reduce.transport.roles import WARN_DAYS
 from map_reduce.transport.threads import PeriodicThread
 
@@ -48,6 +49,13 @@ ADVICE = {
 """What to do about a problem; the text of a problem with the ring says this itself."""
 
 
+class Probe(NamedTuple):
+    """The outcome of asking a missing node; see :class:`MissingNode`."""
+
+    is_frozen: bool = False
+    distrust: str = ""
+
+
 class NodeHealth:
     """Checks a node for problems, and logs when they begin and end.
 
@@ -56,7 +64,7 @@ class NodeHealth:
         expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
         now_s: monotonic seconds.
         loops: the node's loops, none of which should stop.
-        is_frozen: asks whether a node accepts connections, but does not answer.
+        probe: asks a missing node.
     """
 
     def __init__(
@@ -70,7 +78,7 @@ class NodeHealth:
         expires_at_s: Callable[[], float | None],
         now_s: Callable[[], float],
         loops: Sequence[PeriodicThread] = (),
-        is_frozen: Callable[[Address], bool] = lambda address: False,
+        probe: Callable[[Address], Probe] = lambda address: Probe(),
     ) -> None:
         self._own = own
         self._repair = repair
@@ -80,8 +88,8 @@ class NodeHealth:
         self._expires_at_s = expires_at_s
         self._now_s = now_s
         self._loops = loops
-        self._is_frozen = is_frozen
-        self._frozen: frozenset[Address] = frozenset()
+        self._probe = probe
+        self._probes: dict[Address, Probe] = {}
         self._probe_index = 0
         self._next_s: dict[str, float] = {}  # when to log each problem next
         self._have_ended = False
@@ -89,15 +97,21 @@ class NodeHealth:
 
     def problems(self) -> tuple[HealthProblem, ...]:
         """Return all present problems."""
+        count = self._headcount.count()
+        missing = self._list_missing(count)
         texts = {
             "ring": self._check_loops() or self._why_cut_off(),
             "records": self._check_records(),
             "copies": self._repair.lateness(),
             "disk": self._room.shortage(),
-            "nodes": self._check_nodes(),
+            "nodes": _describe_count(count, missing),
             "certificates": self._check_certificates(),
         }
-        return tuple(HealthProblem(word, text) for word, text in texts.items() if text)
+        return tuple(
+            HealthProblem(word, text, missing if word == "nodes" else ())
+            for word, text in texts.items()
+            if text
+        )
 
     def step(self) -> None:
         """Store records again if that is possible, and log changes. Called by one thread."""
@@ -131,35 +145,45 @@ class NodeHealth:
         return f"this node cannot store records: {failure}" if failure else ""
 
     def _probe_missing_nodes(self) -> None:
-        """Ask the missing nodes, a few in each step, since a frozen one cannot be started again."""
+        """Ask the missing nodes, a few in each step, since one that runs needs another cure."""
         count = self._headcount.count()
         missing = [address for address in count.missing if address not in count.addresses]
-        frozen = {*self._frozen}.intersection(missing)
+        probes = {address: self._probes.get(address, Probe()) for address in missing}
         for _ in missing[:PROBES_MAX]:
             self._probe_index += 1
             address = missing[self._probe_index % len(missing)]
-            (frozen.add if self._is_frozen(address) else frozen.discard)(address)
-        self._frozen = frozenset(frozen)
+            probes[address] = self._probe(address)
+        self._probes = probes
 
-    def _check_nodes(self) -> str:
-        count = self._headcount.count()
-        if not 0 < count.here < count.wanted:
-            return ""
-        text = f"{count.here} of {count.wanted} nodes are in the ring"
-        frozen = [str(address) for address in count.missing if address in self._frozen]
-        missing = [
-            f"the node that was at {address}" if address in count.addresses else str(address)
-            for address in count.missing
-            if address not in self._frozen
-        ]
-        text += f"; missing: {', '.join(missing)}" if missing else ""
-        return text + (f"; frozen or overloaded: {', '.join(frozen)}" if frozen else "")
+    def _list_missing(self, count: NodeCount) -> tuple[MissingNode, ...]:
+        missing = []
+        for address, since_s in zip(count.missing, count.since_s, strict=True):
+            is_frozen, distrust = self._probes.get(address, Probe())
+            is_taken = address in count.addresses
+            missing.append(MissingNode(address, since_s, is_frozen, is_taken, distrust))
+        return tuple(missing)
 
     def _check_certificates(self) -> str:
         expires_at_s = self._expires_at_s()
         if expires_at_s is None or (days := (expires_at_s - time.time()) / DAY_S) >= WARN_DAYS:
             return ""
         return f"the certificates {'end' if days >= 0 else 'ended'} {format_days(days)}"
+
+
+def _describe_count(count: NodeCount, missing: Sequence[MissingNode]) -> str:
+    if not 0 < count.here < count.wanted:
+        return ""
+    text = f"{count.here} of {count.wanted} nodes are in the ring"
+    frozen = [str(node.address) for node in missing if node.is_frozen]
+    untrusted = [str(node.address) for node in missing if node.distrust]
+    gone = [
+        f"the node that was at {node.address}" if node.is_address_taken else str(node.address)
+        for node in missing
+        if not (node.is_frozen or node.distrust)
+    ]
+    groups = {"missing": gone, "frozen or overloaded": frozen, "no valid certificates": untrusted}
+    named = [f"{label}: {', '.join(nodes)}" for label, nodes in groups.items() if nodes]
+    return "; ".join([text, *named])
 
 
 def have_expired(expires_at_s: float | None) -> bool:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -35,11 +36,13 @@ class LastRing(msgspec.Struct, frozen=True):
     Attributes:
         wanted: how many nodes there should be.
         identities: those of the nodes' records, by address; 0 if unknown.
+        missing_since_s: when each absent node was first missed, in seconds since 1970.
     """
 
     wanted: int = 0
     cluster_id: str = ""
     identities: dict[str, int] = {}
+    missing_since_s: dict[str, float] = {}
 
     def others(self, me: Address, cluster_id: str) -> tuple[Address, ...]:
         """Return the other nodes, if this one is still at its address and is not configured for
@@ -61,12 +64,14 @@ class NodeCount(NamedTuple):
         wanted: how many there should be.
         missing: the last addresses of the others; empty if these are unknown.
         addresses: of those that are here.
+        since_s: when each of ``missing`` was first missed, in seconds since 1970.
     """
 
     here: int
     wanted: int
     missing: tuple[Address, ...]
     addresses: frozenset[Address]
+    since_s: tuple[float, ...]
 
 
 class NodeCounter:
@@ -103,7 +108,11 @@ class NodeCounter:
             addresses = frozenset(member.address for member in self._seen)
             here, wanted = len(self._seen), self.last.wanted
             missing = self._missing() if here < wanted else ()
-            return NodeCount(here, wanted, missing, addresses)
+            return NodeCount(here, wanted, missing, addresses, self._since_s(missing))
+
+    def _since_s(self, missing: Iterable[Address]) -> tuple[float, ...]:
+        now_s = time.time()
+        return tuple(self.last.missing_since_s.get(str(address), now_s) for address in missing)
 
     def _missing(self) -> tuple[Address, ...]:
         """The last addresses of the missing nodes. A node that is here is known by its identity,
@@ -133,7 +142,7 @@ class NodeCounter:
         }
 
     def update(self, members: Iterable[Member]) -> None:
-        """Note the present members, and save them if no node is missing."""
+        """Note the present members. Save them if no node is missing, or else since when."""
         now = sorted(members)
         known = {member: self._seen.get(member, 0) for member in now}
         if unknown := tuple(member for member, identity in known.items() if not identity):
@@ -147,6 +156,9 @@ class NodeCounter:
             self._seen = known
             if self.last.wanted <= len(known) or self._accepted:
                 self._mark_complete()
+            elif missing := self._missing():
+                since_s = dict(zip(map(str, missing), self._since_s(missing), strict=True))
+                self.last = msgspec.structs.replace(self.last, missing_since_s=since_s)
             self._accepted = False
             self._write()
 

@@ -20,7 +20,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce._version import PYTHON
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
+from map_reduce.errors import (
+    ClusterError,
+    ConfigError,
+    NoNodeError,
+    NotListening,
+    NotTrusted,
+    Unreachable,
+)
 from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
@@ -110,6 +117,10 @@ class Session:
         self._walked_s = self._walk_holds_until_s = self._walk_failed_s = -math.inf
         self._walk_problem = ""
         self._walking = threading.Lock()
+        self.ill_nodes: dict[Member, NodeStatus] = {}
+        """The nodes that reported problems when they were last asked for their slots."""
+        self.dead_nodes: dict[Member, str] = {}
+        """The members that refused the connection then, with the reason. Slow ones can be busy."""
         self._capacity: tuple[int, dict[Member, float]] = 0, {}
         self._capacity_holds_until_s = -math.inf
         self._closers = ExitStack()  # runs all of them once, even if one fails
@@ -288,16 +299,25 @@ class Session:
     def capacity(self) -> tuple[int, dict[Member, float]]:
         """Return the number of worker processes of all nodes, and about how many bytes each node
         owns; both can be a second old."""
-        if time.monotonic() < self._capacity_holds_until_s:
-            return self._capacity
+        if time.monotonic() >= self._capacity_holds_until_s:
+            self.ask_nodes(self.with_retries(self.members))
+        return self._capacity
+
+    def ask_nodes(self, members: Sequence[Member]) -> None:
+        """Ask all members for their capacity and their problems."""
         slots = 0
         stored_bytes: dict[Member, float] = {}
-        for member in self.with_retries(self.members):
+        ill, dead = {}, {}
+        for member in members:
             try:
                 node = self.peers.request(member.address, GetNode(), NodeStatus)
             except ClusterError as error:
                 log.info("node %s did not report its slots: %s", member, error)
+                if isinstance(error, NotListening | NotTrusted):
+                    dead[member] = str(error)
                 continue
+            if node.problems:
+                ill[member] = node
             slots += node.slots
             stored_bytes[member] = node.block_bytes
         copies = max(1, min(self.cluster.replicas, len(stored_bytes)))
@@ -306,7 +326,7 @@ class Session:
             {member: size / copies for member, size in stored_bytes.items()},
         )
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
-        return self._capacity
+        self.ill_nodes, self.dead_nodes = ill, dead
 
     def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
         """Note a request whose answer nobody waits for. If it turns out not to be Done, ``retry``

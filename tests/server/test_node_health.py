@@ -13,7 +13,7 @@ import pytest
 
 from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.health import LOG_AFTER_S, STUCK_AFTER_S, NodeHealth, format_days
+from map_reduce.server.health import LOG_AFTER_S, STUCK_AFTER_S, NodeHealth, Probe, format_days
 from map_reduce.server.node_count import NodeCounter
 
 A, B, C, D = (Member(Address("n", port), 1) for port in range(1, 5))
@@ -59,7 +59,7 @@ def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> N
     count = NodeCounter({C}.__contains__, tmp_path)
     count.update([A, B, C])
     count.update([A, B])  # also one that was stopped: its data is still there
-    assert count.count() == (2, 3, (C.address,), {A.address, B.address})
+    assert count.count()[:4] == (2, 3, (C.address,), {A.address, B.address})
     count.update([A, B, D])
     assert count.count()[:3] == (3, 3, ())
     count.update([A, B])
@@ -132,7 +132,7 @@ def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
     count.update([A, B, C])
     count.update([A])
     frozen = {C.address}
-    health = health_of(node_counter=count, is_frozen=frozen.__contains__)
+    health = health_of(node_counter=count, probe=lambda address: Probe(address in frozen))
     health.step()
     logged = "1 of 3 nodes are in the ring; missing: n:2; frozen or overloaded: n:3"
     assert [problem.text for problem in health.problems()] == [logged]

@@ -10,11 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
+from msgspec.structs import asdict
+
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.formatting import short_id
-from map_reduce.messages import ENDED, NodeStatus, names
-from map_reduce.messages.identifiers import Member
+from map_reduce.client.formatting import format_timestamp, short_id
+from map_reduce.messages import ENDED, HealthProblem, MissingNode, NodeStatus, names
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
 from map_reduce.server.health import ADVICE
 
@@ -39,33 +41,61 @@ class Finding(NamedTuple):
     Attributes:
         word: the category of the problem, a key of :data:`EXIT_STATUSES`.
         node: the address of the node, or "" if the problem concerns the whole cluster.
+        missing: the nodes that the ring has lost.
+        silent: the addresses of nodes that are still in the ring, but do not answer.
     """
 
     word: str
     node: str
     text: str
+    missing: tuple[MissingNode, ...] = ()
+    silent: tuple[str, ...] = ()
+
+    @classmethod
+    def of_problem(cls, problem: HealthProblem, node: str) -> Finding:
+        """Return a problem that a node reports."""
+        return cls(problem.word, node, problem.text, problem.missing)
 
     def __str__(self) -> str:
         return f"problem with {self.word} (status {EXIT_STATUSES[self.word]}): {self.description}"
 
     @property
     def description(self) -> str:
-        """The text, which begins with the name of the node."""
-        if not self.node or self.text.startswith(f"{self.node} "):
-            return self.text
-        return f"{self.node}: {self.text}"
+        """The text, after the name of the node, and with the time since which nodes are missing."""
+        text = self.text
+        if times := [format_timestamp(at_s) for at_s in sorted(n.since_s for n in self.missing)]:
+            text += f" ({'' if times[0] == times[-1] else 'the first '}since {times[0]})"
+        if not self.node or text.startswith(f"{self.node} "):
+            return text
+        return f"{self.node}: {text}"
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The addresses of all nodes that have this problem."""
+        lost = [str(node.address) for node in self.missing if not node.is_address_taken]
+        return (*lost, *self.silent) or ((self.node,) if self.node else ())
 
     @property
     def advice(self) -> str:
         """What to do; "" if the text says it."""
         if self.word == "ring":
             return "" if self.node else WAIT_ADVICE
+        if self.missing and all(node.distrust for node in self.missing):
+            return ""  # they run, and each has a problem with certificates
         return ADVICE[self.word]
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
-        more = {"description": self.description, "advice": self.advice}
-        return {**self._asdict(), "status": EXIT_STATUSES[self.word], **more}
+        return {
+            "word": self.word,
+            "node": self.node,
+            "text": self.text,
+            "status": EXIT_STATUSES[self.word],
+            "description": self.description,
+            "advice": self.advice,
+            "nodes": [*self.nodes],
+            "missing": [{**asdict(node), "address": str(node.address)} for node in self.missing],
+        }
 
 
 def exit_status(findings: Iterable[Finding]) -> int:
@@ -108,7 +138,8 @@ def diagnose_ring(
     if not report.whole and all(finding.word != "ring" for finding in findings):
         wrong = [*report.flaws, *map(without_rule, report.wrong)]  # the silent nodes first
         more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
-        findings.append(Finding("ring", "", f"{wrong[0]}{more}"))
+        silent = tuple(str(one.member) for one in report.census.silent)
+        findings.append(Finding("ring", "", f"{wrong[0]}{more}", silent=silent))
     if nodes is not None and ring_size < nodes:
         findings.append(Finding("nodes", "", f"{ring_size} of {nodes} nodes are in the ring"))
     if complete and report.health.short:
@@ -129,16 +160,29 @@ def diagnose_nodes(
     findings = [*_reported_by(nodes)]
     if silent:
         more = f", and {len(silent) - 1} more" if len(silent) > 1 else ""
-        findings.append(Finding("ring", "", f"{next(iter(silent))} does not answer{more}"))
+        member, why = next(iter(silent.items()))
+        why = why.removeprefix(f"{member}: ")
+        text = f"{member} does not answer{': ' if why else ''}{why}{more}"
+        findings.append(Finding("ring", "", text, silent=tuple(map(str, silent))))
     return worst_first(findings)
 
 
 def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
+    """All nodes report the missing ones. The node that has run longest knows best since when."""
+    shortages: dict[frozenset[Address] | str, tuple[float, HealthProblem]] = {}
     for member, node in nodes.items():
-        for problem in node.problems:  # all nodes report the missing ones
-            yield Finding(
-                problem.word, "" if problem.word == "nodes" else str(member), problem.text
-            )
+        for problem in node.problems:
+            if problem.word != "nodes":
+                yield Finding.of_problem(problem, str(member))
+                continue
+            subject = frozenset(lost.address for lost in problem.missing) or problem.text
+            if subject not in shortages or node.up_s > shortages[subject][0]:
+                shortages[subject] = node.up_s, problem
+    for _, problem in shortages.values():
+        yield Finding.of_problem(problem, "")
+        for lost in problem.missing:
+            if lost.distrust:
+                yield Finding("certificates", str(lost.address), lost.distrust)
 
 
 def without_rule(violation: str) -> str:

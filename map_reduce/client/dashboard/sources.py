@@ -103,6 +103,10 @@ SOURCES_MAX = 200
 TOTALS_S_MAX, LIST_S_MAX = 20.0, 5.0
 
 
+TOTALS_OLD_S = 3.0
+"""If the counters and the cost of a job are older, the page says from when they are."""
+
+
 MASTER_SHARE_MAX = 0.005
 """To add up the cost of a job, and to list its tasks, the master needs time in proportion to them.
 Each of the two is requested so rarely that it takes at most this share of the master's time."""
@@ -343,6 +347,7 @@ class JobViewCache:
         self._replicas = access.cluster.replicas
         self._poller = JobPoller(access, job_id, None)
         self._tally, self._figures = Tally(), Figures()
+        self._totals_at_s = 0.0  # when the sums came, in seconds since 1970
         self._next_totals_s = 0.0  # when to ask for the sums again
         self._next_tasks_s = 0.0  # when to ask for the tasks again
         self._last_tasks: JobTasks | None = None
@@ -362,6 +367,7 @@ class JobViewCache:
         has_ended = status.progress.phase in ENDED
         if has_ended or status.figures.attempts:  # only the master adds them up
             self._tally, self._figures = status.tally, status.figures
+            self._totals_at_s = time.time()
         if wants_totals:
             self._next_totals_s = _next_request_s(start_s, TOTALS_S_MAX)
         status = msgspec.structs.replace(status, tally=self._tally, figures=self._figures)
@@ -369,6 +375,8 @@ class JobViewCache:
         self._timeline = self._timeline if tasks is None else tasks.timeline
         job = status_to_past_job(status, self._command)
         job_view = job_page_view(job, tasks, replicas=self._replicas, status=status)
+        if self._totals_at_s and time.time() - self._totals_at_s > TOTALS_OLD_S:
+            job_view["totals_at_s"] = self._totals_at_s
         if status.waiting_for:
             members = [str(member) for member in self._access.last_members]
             job_view["waiting_for"] = [format_missing_nodes(status.waiting_for, members)]

@@ -147,7 +147,7 @@ class JobRecord:
         rows += [("records", f"{progress.records:,}")]
         rows += [("calls", format_calls(progress.calls))] if progress.calls else []
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
-        if self.counters and self.state not in ENDED:
+        if self.counters and self.state != "done":
             rows.append(("", "counters are those of finished tasks; records include running ones"))
         if self.skipped_total:
             rows.append(("left out", f"{self.skipped_total:,} records and keys"))
@@ -214,7 +214,12 @@ def find_script_record(prefix: str) -> JobRecord:
     return _to_record(past, replicas=1)
 
 
-def find_job_record(address: str | None, certs: str | Path | None, prefix: str) -> JobRecord:
+def find_job_record(
+    address: str | None,
+    certs: str | Path | None,
+    prefix: str,
+    on_connect: Callable[[Session], None] = lambda access: None,
+) -> JobRecord:
     """Return what ``map-reduce show`` prints, about a job of the cluster, or else of a script."""
     try:
         access = open_cluster(address, certs)
@@ -223,6 +228,7 @@ def find_job_record(address: str | None, certs: str | Path | None, prefix: str) 
             raise
         return find_script_record(prefix)
     try:
+        on_connect(access)
         return find_cluster_record(access, prefix)
     except JobLostError:
         if not no_cluster_is_named(address):

@@ -114,12 +114,11 @@ export function follow(question, seconds, tell) {
   return () => { ended = true; clearTimeout(timer); document.removeEventListener("visibilitychange", next); };
 }
 
-/** The addresses of the nodes that a cluster's problems are about. Missing nodes are named only in the text. */
-export function illNodes(health, word = null) {
-  const named = (problem) => problem.text.match(problem.word === "nodes" ? /[^\s,(]+:\d+/g : /^\S+:\d+/) ?? [];
-  const problems = (health?.problems ?? []).filter((problem) => !word || problem.word === word);
-  return [...new Set(problems.flatMap((problem) => problem.node || named(problem)))];
-}
+/** The addresses of the nodes that a cluster's problems are about. */
+export const illNodes = (health) => [...new Set((health?.problems ?? []).flatMap((problem) => problem.nodes))];
+
+/** The nodes that the ring has lost, each once. */
+export const missingNodes = (health) => [...new Map((health?.problems ?? []).flatMap((problem) => problem.missing).map((node) => [node.address, node])).values()];
 
 // ---------------------------------------------------------------- formatting numbers
 

@@ -69,9 +69,9 @@ export function jobView(main, id, told, scale = null) {
       pace: points.length && { points, busy: job.timeline.hidden > 0 && job.timeline.marks.map((mark) => [mark[0], mark[4]]), end, half },
       partitions: uneven && { sizes: tasks.partitions, per: tasks.per_bar, half, reduce: explanation.reduce_tasks, stage: pipeline?.current },
       slow: !over && tasks?.slow.length && { slow: tasks.slow },
-      cost: { report, explanation, progress, over, memory: Math.max(0, ...(job.timeline?.marks ?? []).map((mark) => mark[5])) },
+      cost: { at: job.totals_at_s, report, explanation, progress, over, memory: Math.max(0, ...(job.timeline?.marks ?? []).map((mark) => mark[5])) },
       profile: job.stacks?.length > 0 && { stacks: job.stacks, wide },
-      counters: job.counters.length && { counters: job.counters, over },
+      counters: job.counters.length && { counters: job.counters, state: job.state, at: job.totals_at_s },
       skipped: job.skipped.total && job.skipped,
       runs: main.id === "main" && job.runs?.length > 0 && { id: job.id, runs: job.runs, time_s: progress.elapsed_s },
     };
@@ -279,7 +279,9 @@ function drawSlow(about) {
   ];
 }
 
-function drawCost({ report, explanation, progress, memory, over }) {
+const asOf = (seconds) => seconds && `; as of ${new Date(seconds * 1000).toLocaleTimeString()}`;
+
+function drawCost({ at, report, explanation, progress, memory, over }) {
   const figure = (name, value, note) => h("div", {}, h("dt", {}, name), h("dd", {}, value, note && h("small", {}, note)));
   const shares = [[report.reading_share, "reading"], [report.user_code_share, "in your functions"], [report.grouping_share, "grouping"]]
     .filter(([share]) => share >= 0.005).map(([share, name]) => `${Math.round(share * 100)}\u00a0% ${name}`).join(", ");
@@ -287,7 +289,7 @@ function drawCost({ report, explanation, progress, memory, over }) {
   const told = over || report.attempts > 0; // the master adds them up now and then
   const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} times as fast as one core`;
   return [
-    h("h2", {}, "What it costs"),
+    h("h2", {}, "What it costs", !over && told && h("small", {}, "shuffle, disk and processor time are those of finished tasks", asOf(at))),
     h("dl", { class: "figures" },
       figure("time", time(progress.elapsed_s), faster),
       figure("records read", short(progress.records)),
@@ -323,7 +325,7 @@ function drawProfile(about) {
 
 function drawCounters(about) {
   return about && [
-    h("h2", {}, "Counters", !about.over && h("small", {}, "of finished tasks only")),
+    h("h2", {}, "Counters", about.state !== "done" && h("small", {}, "of finished tasks only, so they lag behind the records read", asOf(about.at))),
     h("table", {}, about.counters.map(([name, value]) => h("tr", {}, h("td", { class: "wide" }, user(name)), h("td", { class: "n" }, count(value))))),
   ];
 }

@@ -9,8 +9,14 @@ const main = document.getElementById("main");
 const problem = document.getElementById("problem");
 let close = () => {};
 
-const showHealth = part(document.getElementById("health"), (problems) => problems.map(({ word, description, advice }, at) => h("li", {},
-  h("strong", {}, user(sentence(description))), advice && problems[at + 1]?.word !== word && [" ", sentence(advice)])));
+/** A problem's description, with its time on the browser's clock: the server can be in another time zone. */
+function describe({ description, text, missing }) {
+  const times = missing.map((node) => node.since_s * 1000).sort((a, b) => a - b).map(moment);
+  return times.length ? `${text} (${times[0] === times.at(-1) ? "" : "the first "}since ${times[0]})` : description;
+}
+
+const showHealth = part(document.getElementById("health"), (problems) => problems.map((one, at) => h("li", {},
+  h("strong", {}, user(sentence(describe(one)))), one.advice && problems[at + 1]?.word !== one.word && [" ", sentence(one.advice)])));
 
 /** Show what all views have in common: the cluster's name, its problems, and whether the data is old. */
 function told({ values, problem: text, closed, asOf }) {

@@ -3,7 +3,7 @@
 // The outer ring has the arc that each node owns, in the colour of its place. Further inside, in the
 // same sector, are the arcs that it keeps copies of: those of the nodes before it, one ring each.
 
-import { count, follow, h, illNodes, legend, many, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
+import { count, follow, h, illNodes, legend, many, missingNodes, moment, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
 import { ENDED, state } from "./job.js";
 
 const R = 190;
@@ -196,7 +196,7 @@ const COLUMNS = [["node", "address"], ["state", "one"], ["task slots", "meter"],
 
 function drawTable({ ring, chosen, sought }, choose) {
   const ill = illNodes(ring.health);
-  const missing = illNodes(ring.health, "nodes").filter((address) => address.includes(sought) && !ring.nodes.some((node) => node.address === address));
+  const missing = missingNodes(ring.health).filter(({ address }) => address.includes(sought) && !ring.nodes.some((node) => node.address === address));
   const isIll = (node) => node.state !== "member" || ill.includes(node.address);
   const nodes = ring.nodes.filter((node) => node.address.includes(sought)).sort((a, b) => isIll(b) - isIll(a));
   const listed = nodes.slice(0, ROWS_MAX);
@@ -211,7 +211,7 @@ function drawTable({ ring, chosen, sought }, choose) {
     meter(node.disk, ({ used, total }) => `${size(total - used)} free`, true),
     node.known && size(node.bytes),
   ];
-  const missingCells = (address) => [numbered("", user(address)), h("span", { class: "state failed" }, "missing"), ...COLUMNS.slice(2).map(() => null)];
+  const missingCells = (node) => [numbered("", user(node.address)), [h("span", { class: "state failed" }, node.is_frozen ? "frozen" : node.distrust ? "not trusted" : "missing"), h("small", {}, `since ${moment(node.since_s * 1000)}`)], ...COLUMNS.slice(2).map(() => null)];
   if (!nodes.length && !missing.length) return h("p", { class: "note" }, "No node has an address like that.");
   return [
     table(COLUMNS, [...missing.map(missingCells), ...listed.map(cells)]),
