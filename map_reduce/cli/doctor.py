@@ -35,7 +35,7 @@ from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
-from map_reduce.server.discovery import find_cluster
+from map_reduce.server.discovery import certs_in_use, find_cluster
 from map_reduce.server.health import ADVICE
 from map_reduce.server.hostnames import own_host
 from map_reduce.server.tokens import credentials
@@ -67,7 +67,7 @@ class CheckResult(NamedTuple):
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     """Return the text to print and the exit status: the lowest of all problems, or 0."""
-    machine, cluster = [*_check_machine(certs)], [*_check_cluster(address, certs)]
+    machine, cluster = [*_check_machine(certs or certs_in_use())], [*_check_cluster(address, certs)]
     sections = {"the cluster": cluster, "this machine": machine}
     lines = []
     for heading, results in sorted(sections.items(), key=lambda item: _all_pass(item[1])):

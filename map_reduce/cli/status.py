@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.cluster.health import ClusterHealth, check_health
+from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
 from map_reduce.client.cluster.status import ClusterStatus, collect_status, usage_fields
 from map_reduce.client.formatting import (
     address_column_width,
@@ -20,7 +20,14 @@ from map_reduce.client.formatting import (
     printable,
     short_id,
 )
-from map_reduce.client.progress import format_calls, format_position, list_stages
+from map_reduce.client.progress import (
+    WORKING,
+    JobProgress,
+    format_calls,
+    format_position,
+    format_share_done,
+    list_stages,
+)
 from map_reduce.messages import JobLine, NodeStatus
 
 SMALL_RING_WARNINGS = {
@@ -125,7 +132,10 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
             f"{short_id(job.job_id):<10}{printable(job.name[:19]):<20}{format_phase(line['phase']):<11}{tasks:>10}"
             f"{line['records']:>12,}"
         )
-        counted = [format_position(list_stages(job.progress))] if job.progress.stages else []
+        progress, counted = JobProgress.of(job.progress), []
+        if progress.phase in WORKING:
+            counted.append(format_share_done(progress.fraction, progress.remaining_s))
+        counted += [format_position(progress.stages)] if progress.stages else []
         counted += [format_calls(job.progress.calls)] if job.progress.calls else []
         counted += [f"{name} {count:,}" for name, count in job.counters]
         counted += [f"left out {job.skipped:,}"] if job.skipped else []
@@ -157,7 +167,7 @@ def _up_text(seconds: float) -> str:
 
 def show_status(options: argparse.Namespace) -> int:
     """Print the nodes of a cluster and their jobs."""
-    with open_cluster(options.address, options.certs_folder) as access:
+    with open_cluster(options.address, options.certs_folder) as access, explaining_outage(access):
         status, health = collect_status(access), check_health(access)
     print(status_json(status, health) if options.json else status_text(status, health))
     return 0

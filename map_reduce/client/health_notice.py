@@ -1,37 +1,58 @@
 """Tells the user of a script about the problems of its cluster, each of them once.
 
 Every job begins by asking the nodes for their slots, and their answers include their problems. So
-this needs no requests of its own.
+a ring that works gets no further requests.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
+from map_reduce.errors import NotTrusted
 from map_reduce.session.cluster import LISTED_MAX, Session
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.client.cluster import findings, health
+    from map_reduce.ring import census
+else:  # most clusters are healthy
+    findings = LazyModule("map_reduce.client.cluster.findings")
+    health = LazyModule("map_reduce.client.cluster.health")
+    census = LazyModule("map_reduce.ring.census")
 
 
-def greet(access: Session) -> None:
+def tell_first_problems(access: Session) -> None:
     """Tell the problems of a cluster that a script has just connected to.
 
-    A job that follows at once uses the same answers. A large ring is asked only for the first job.
+    A job that follows at once uses the same answers. A large or slow ring is asked only for the
+    first job.
     """
     if 0 < len(access.last_members) <= LISTED_MAX:
         access.ask_nodes(access.last_members)
         tell_new_problems(access)
+    elif not access.last_members and not access.peers.silences:  # the node is in no ring
+        _tell_once(access, health.check_health(access).problems)
 
 
 def tell_new_problems(access: Session) -> None:
-    """Print on standard error the problems that are new to the session, unless it is quiet."""
-    if access.is_quiet or sys.stderr is None or not (access.ill_nodes or access.dead_nodes):
-        return
-    from map_reduce.client.cluster import findings  # late: most clusters are healthy
+    """Tell the problems that the nodes had when they were last asked."""
+    if not access.is_quiet and (access.ill_nodes or access.dead_nodes):
+        dead = [
+            census.SilentMember(member, str(error), isinstance(error, NotTrusted))
+            for member, error in access.dead_nodes.items()
+        ]
+        _tell_once(access, findings.diagnose_nodes(access.ill_nodes, dead))
 
+
+def _tell_once(access: Session, problems: Iterable[findings.Finding]) -> None:
     new = []
-    for finding in findings.diagnose_nodes(access.ill_nodes, access.dead_nodes):
-        subject = f"{finding.word}: {sorted(finding.nodes)}"  # the text has figures that change
+    for problem in problems:
+        subject = f"{problem.word}: {sorted(problem.nodes)}"  # the text has figures that change
         if subject not in access.notices:
             access.notices.add(subject)
-            new.append(finding)
-    for line in findings.format_findings(new):
-        print(f"map-reduce: {line}", file=sys.stderr)
+            new.append(problem)
+    if sys.stderr is not None:
+        for line in findings.format_findings(new):
+            print(f"map-reduce: {line}", file=sys.stderr)

@@ -15,6 +15,9 @@ job ended."""
 
 NOT_RUN = "not run"
 
+WORKING = ("map", "reduce")
+"""The phases in which tasks run."""
+
 
 class StageInfo(msgspec.Struct, frozen=True):
     """One stage of a pipeline.
@@ -65,7 +68,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             shuffled_bytes=stage.shuffled_bytes,
             elapsed_s=stage.elapsed_s,
             is_reused=stage.is_reused,
-            remaining_s=_remaining_s(progress) if stage.phase in ("map", "reduce") else None,
+            remaining_s=_remaining_s(progress) if stage.phase in WORKING else None,
         )
         for number, stage in enumerate(progress.stages, 1)
     )
@@ -96,6 +99,17 @@ def format_calls(calls: CallProgress | None) -> str:
     parts += [f"{calls.retried:,} retried"] if calls.retried else []
     parts += [f"{calls.waiting:,} waiting for the rate"] if calls.waiting else []
     return ", ".join(parts)
+
+
+def format_share_done(fraction: float, remaining_s: float | None) -> str:
+    """Return "42 % done, about 3 min left"."""
+    text = f"{int(fraction * 100)} % done"
+    if remaining_s is None:
+        return text
+    for unit, length_s in (("h", 3600), ("min", 60)):
+        if remaining_s >= 2 * length_s:
+            return f"{text}, about {remaining_s / length_s:.0f} {unit} left"
+    return f"{text}, about {remaining_s:.0f} s left"
 
 
 def _remaining_s(progress: Progress) -> float | None:

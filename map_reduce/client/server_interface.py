@@ -142,7 +142,7 @@ class ServerInterface:
         if not quiet and sys.stderr is not None:
             print(f"map-reduce: {self.where}", file=sys.stderr)
             if not self._access.is_embedded:
-                health_notice.greet(self._access)
+                health_notice.tell_first_problems(self._access)
 
     @property
     def is_embedded(self) -> bool:

@@ -9,15 +9,23 @@ from collections.abc import Sequence
 from map_reduce.messages import BlockText, FileTexts, Split, count_split_records, get_split_path
 from map_reduce.util.redaction import redact_links
 
-TITLE_LENGTH_MAX = 200
+NAME_LENGTH_MAX, FILE_LENGTH_MAX = 80, 40
+"""Each part of a title is cut by itself, so that a long one does not push out the others."""
 
 
 def make_title(name: str, splits: Sequence[Split]) -> str:
     """Return the title of a job of this script, from its name and its input."""
-    title, data, script = _shorten(name), _describe_input(splits), _script()
-    title += f" on {data}" if data else ""
-    title += f" ({script})" if script else ""
-    return title[:TITLE_LENGTH_MAX].encode(errors="replace").decode()
+    title, data, script = _cut(_shorten(name), NAME_LENGTH_MAX), _describe_input(splits), _script()
+    if data and not name.startswith(data[:FILE_LENGTH_MAX]):  # as the names of pipelines do
+        title += f" on {_cut(data, FILE_LENGTH_MAX)}"
+    title += f" ({_cut(script, FILE_LENGTH_MAX)})" if script else ""
+    return title.encode(errors="replace").decode()
+
+
+def _cut(text: str, length_max: int) -> str:
+    """Leave out the middle of a long text: the names of files often differ only at their end."""
+    half = length_max // 2
+    return text if len(text) <= length_max else f"{text[: half - 3]}...{text[-half:]}"
 
 
 def _shorten(name: str) -> str:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from map_reduce.errors import ClusterError
+from map_reduce.errors import ClusterError, NotTrusted
 from map_reduce.messages import GetPlace, Neighbours, Place
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.ring.invariants import RingStates, index_by_member
@@ -30,6 +30,7 @@ class SilentMember(NamedTuple):
 
     member: Member
     why: str
+    is_untrusted: bool = False  # it runs, but the credentials of one side are not accepted
 
 
 class Census(NamedTuple):
@@ -62,6 +63,7 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
     """Ask every node that can be found from ``start``. A node that no other names is missed."""
     places: dict[Address, Place] = {}
     failures: dict[Address, str] = {}
+    untrusted: set[Address] = set()
     waiting = deque(dict.fromkeys(start))
     seen = set(waiting)
     while waiting and len(places) + len(failures) < ASKS_MAX:
@@ -70,6 +72,8 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
             reply = yield Ask(address, GetPlace())
         except ClusterError as error:
             failures[address] = str(error).removeprefix(f"{address}: ")
+            if isinstance(error, NotTrusted):
+                untrusted.add(address)
             continue
         if not isinstance(reply, Place):
             failures[address] = f"{address} answered {type(reply).__name__}"
@@ -81,7 +85,7 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
         seen.update(unseen)
         waiting.extend(unseen)
     ordered = tuple(sorted(places.values(), key=lambda place: place.member.identifier))
-    return Census(ordered, _find_silent(ordered, failures))
+    return Census(ordered, _find_silent(ordered, failures, untrusted))
 
 
 def _list_neighbours(place: Place) -> tuple[Member, ...]:
@@ -90,11 +94,17 @@ def _list_neighbours(place: Place) -> tuple[Member, ...]:
     return place.successors if place.predecessor is None else (*place.successors, place.predecessor)
 
 
-def _find_silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[SilentMember, ...]:
+def _find_silent(
+    places: Sequence[Place], failures: dict[Address, str], untrusted: set[Address]
+) -> tuple[SilentMember, ...]:
     answered = {place.member for place in places}
     named = dict.fromkeys(member for place in places for member in _list_neighbours(place))
     return tuple(
-        SilentMember(member, failures.get(member.address, "it has been restarted since"))
+        SilentMember(
+            member,
+            failures.get(member.address, "it has been restarted since"),
+            member.address in untrusted,
+        )
         for member in sorted(named, key=lambda member: member.identifier)
         if member not in answered
     )

@@ -41,10 +41,10 @@ ADVICE = {
     "for good, delete the jobs that wait for them with map-reduce release ID",
     "copies": "free space on full disks, and start the nodes that are missing",
     "disk": "map-reduce jobs lists all jobs; map-reduce release ID deletes one with its data",
-    "nodes": "restart frozen nodes; start missing ones, with --join and the address of one that is "
-    "here; if they will not return, run map-reduce ring --accept",
+    "nodes": "start missing nodes, by map-reduce up or with --join and the address of one that is "
+    "here; restart frozen ones; if they will not return, run map-reduce ring --accept",
     "certificates": "run map-reduce certs renew, and replace the old files with the files that it "
-    "lists",
+    "lists; if map-reduce up has set up the cluster, run that again instead",
 }
 """What to do about a problem; the text of a problem with the ring says this itself."""
 

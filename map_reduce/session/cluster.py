@@ -107,7 +107,7 @@ class Session:
         self.is_quiet = False
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
-        """What the user was told about input files; nothing is told if ``is_quiet``."""
+        """What the user was told about files and problems; nothing is told if ``is_quiet``."""
         self.certificate_name = ""
         """The name in this client's certificate, if it has one."""
         self.cluster_id = cluster_id
@@ -119,7 +119,7 @@ class Session:
         self._walking = threading.Lock()
         self.ill_nodes: dict[Member, NodeStatus] = {}
         """The nodes that reported problems when they were last asked for their slots."""
-        self.dead_nodes: dict[Member, str] = {}
+        self.dead_nodes: dict[Member, ClusterError] = {}
         """The members that refused the connection then, with the reason. Slow ones can be busy."""
         self._capacity: tuple[int, dict[Member, float]] = 0, {}
         self._capacity_holds_until_s = -math.inf
@@ -307,14 +307,15 @@ class Session:
         """Ask all members for their capacity and their problems."""
         slots = 0
         stored_bytes: dict[Member, float] = {}
-        ill, dead = {}, {}
+        ill: dict[Member, NodeStatus] = {}
+        dead: dict[Member, ClusterError] = {}
         for member in members:
             try:
                 node = self.peers.request(member.address, GetNode(), NodeStatus)
             except ClusterError as error:
                 log.info("node %s did not report its slots: %s", member, error)
                 if isinstance(error, NotListening | NotTrusted):
-                    dead[member] = str(error)
+                    dead[member] = error
                 continue
             if node.problems:
                 ill[member] = node

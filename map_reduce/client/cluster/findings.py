@@ -18,6 +18,7 @@ from map_reduce.client.formatting import format_timestamp, short_id
 from map_reduce.messages import ENDED, HealthProblem, MissingNode, NodeStatus, names
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
+from map_reduce.ring.census import SilentMember
 from map_reduce.server.health import ADVICE
 
 JOBS_SHOWN_MAX = 10
@@ -136,10 +137,7 @@ def diagnose_ring(
         if finding.word != "nodes" or nodes is None
     ]
     if not report.whole and all(finding.word != "ring" for finding in findings):
-        wrong = [*report.flaws, *map(without_rule, report.wrong)]  # the silent nodes first
-        more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
-        silent = tuple(str(one.member) for one in report.census.silent)
-        findings.append(Finding("ring", "", f"{wrong[0]}{more}", silent=silent))
+        findings += _diagnose_broken_ring(report)
     if nodes is not None and ring_size < nodes:
         findings.append(Finding("nodes", "", f"{ring_size} of {nodes} nodes are in the ring"))
     if complete and report.health.short:
@@ -154,17 +152,36 @@ def diagnose_ring(
 
 
 def diagnose_nodes(
-    nodes: Mapping[Member, NodeStatus], silent: Mapping[Member, str]
+    nodes: Mapping[Member, NodeStatus], silent: Sequence[SilentMember]
 ) -> list[Finding]:
     """Return the problems that nodes report, and the nodes that do not answer."""
-    findings = [*_reported_by(nodes)]
-    if silent:
-        more = f", and {len(silent) - 1} more" if len(silent) > 1 else ""
-        member, why = next(iter(silent.items()))
-        why = why.removeprefix(f"{member}: ")
-        text = f"{member} does not answer{': ' if why else ''}{why}{more}"
-        findings.append(Finding("ring", "", text, silent=tuple(map(str, silent))))
-    return worst_first(findings)
+    return worst_first([*_reported_by(nodes), *_diagnose_silence(silent)])
+
+
+def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
+    """If nodes are silent, the other flaws follow from that."""
+    if report.census.silent:
+        return [*_diagnose_silence(report.census.silent)]
+    first, *others = *report.flaws, *map(without_rule, report.wrong)
+    more = f"; map-reduce ring lists {len(others)} more" if others else ""
+    return [Finding("ring", "", f"{first}{more}")]
+
+
+def _diagnose_silence(silent: Sequence[SilentMember]) -> Iterator[Finding]:
+    """To wait is no cure for a node that is not trusted. Its reason says what to do instead."""
+    for node in silent:
+        if node.is_untrusted:
+            yield Finding("ring", str(node.member), _reason(node))
+    if unreachable := [node for node in silent if not node.is_untrusted]:
+        first, *others = unreachable
+        text = f"{first.member} does not answer{': ' if first.why else ''}{_reason(first)}"
+        if others:
+            text += f"; {len(others)} more {'is' if len(others) == 1 else 'are'} silent too"
+        yield Finding("ring", "", text, silent=tuple(str(node.member) for node in unreachable))
+
+
+def _reason(node: SilentMember) -> str:
+    return node.why.removeprefix(f"{node.member}: ")
 
 
 def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:

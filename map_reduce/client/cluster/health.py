@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,9 +16,10 @@ from map_reduce.client.cluster.findings import (
     format_findings,
 )
 from map_reduce.client.cluster.ring_report import RingReport, survey_ring
-from map_reduce.errors import ClusterError
+from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Member
+from map_reduce.ring.census import SilentMember
 from map_reduce.session.cluster import Session
 
 
@@ -45,7 +47,7 @@ class ClusterHealth:
         cls, nodes: Mapping[Member, NodeStatus], silent: Mapping[Member, str]
     ) -> ClusterHealth:
         """Judge by what nodes say of themselves, if a ring is too large to examine it often."""
-        return cls(tuple(diagnose_nodes(nodes, silent)))
+        return cls(tuple(diagnose_nodes(nodes, [SilentMember(*one) for one in silent.items()])))
 
     @classmethod
     def of_error(cls, error: ClusterError) -> ClusterHealth:
@@ -85,3 +87,16 @@ def check_health(access: Session) -> ClusterHealth:
         return ClusterHealth.of_ring(survey_ring(access))
     except ClusterError as error:
         return ClusterHealth.of_error(error)
+
+
+@contextmanager
+def explaining_outage(access: Session) -> Iterator[None]:
+    """If the ring serves no requests although nodes run, give its problems as the error."""
+    try:
+        yield
+    except Unreachable as error:
+        report = survey_ring(access)
+        problems = ClusterHealth.of_ring(report).problems
+        if not (report.nodes and problems):
+            raise
+        raise Unreachable("\n".join(problem.description for problem in problems)) from error

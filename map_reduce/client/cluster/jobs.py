@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.explain import JobReport
 from map_reduce.client.formatting import SHORT_ID_LENGTH, format_missing_nodes, printable
-from map_reduce.client.progress import StageInfo, list_stages
+from map_reduce.client.progress import WORKING, JobProgress, StageInfo, list_stages
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -43,6 +43,7 @@ class JobInfo:
         calls: see :attr:`JobProgress.calls`.
         owner: the name in the certificate of the client that submitted it, or else its user.
         title: its name with its input and its script, for people.
+        fraction, remaining_s: see :class:`JobProgress`; None unless it is mapping or reducing.
     """
 
     id: str
@@ -60,6 +61,8 @@ class JobInfo:
     calls: CallProgress | None = None
     owner: str = ""
     title: str = ""
+    fraction: float | None = None
+    remaining_s: float | None = None
 
 
 def list_cluster_jobs(access: Session, *, patient: bool = True) -> list[JobInfo]:
@@ -109,6 +112,8 @@ def merge_job_lines(
             calls=line.progress.calls,
             owner=line.owner,
             title=line.title,
+            fraction=line.progress.fraction if line.progress.phase in WORKING else None,
+            remaining_s=JobProgress.of(line.progress).remaining_s,
         )
         for line, master in latest_job_lines(lines)
     ]

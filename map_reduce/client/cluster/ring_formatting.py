@@ -128,6 +128,10 @@ def _format_copies(report: RingReport) -> list[str]:
     if report.health.short:
         least = "" if all(arc.exact for arc in report.health.arcs) else "at least "
         text = f"data: {least}{report.health.short} of {blocks} blocks have too few copies"
+    elif not report.health.arcs:
+        text = "data: not counted, because no node serves requests"
+    elif not blocks:
+        text = "data: no blocks are stored"
     else:
         text = f"data: all blocks ({blocks:,}) are on {copies} node{'s' if copies != 1 else ''}"
     lines = [text, *(f"data: not counted: {problem}" for problem in report.health.problems)]

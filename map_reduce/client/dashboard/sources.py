@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.cluster.health import ClusterHealth
+from map_reduce.client.cluster.health import ClusterHealth, explaining_outage
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
-from map_reduce.client.cluster.ring_report import survey_ring
+from map_reduce.client.cluster.ring_report import RingReport, survey_ring
 from map_reduce.client.dashboard.cache import SHARE_MAX
 from map_reduce.client.dashboard.views import (
     job_entry,
@@ -36,7 +36,7 @@ from map_reduce.client.history.sources import (
     find_past_job,
     list_past_lines,
 )
-from map_reduce.errors import ClusterError, JobLostError
+from map_reduce.errors import ClusterError, JobLostError, Unreachable
 from map_reduce.messages import (
     ENDED,
     CancelJob,
@@ -214,13 +214,15 @@ class ClusterSource:
         """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
         kind, _, job_id = question.partition("/")
         if question == "jobs":
-            values = self._all_jobs()
+            with explaining_outage(self._access):
+                values = self._all_jobs()
         elif question == "ring":
             values = self._ring()
         elif kind == "prints" and names.is_job_id(job_id):
             values = self._watch_prints(job_id).view()
         elif kind == "job" and names.is_job_id(job_id):
-            values = self._watch_job(job_id).view()
+            with explaining_outage(self._access):
+                values = self._watch_job(job_id).view()
             values = {**values, "runs": self._past.other_runs(values), "can_cancel": True}
         else:
             raise KeyError(question)
@@ -264,8 +266,7 @@ class ClusterSource:
     def _ring(self) -> dict[str, Any]:
         """Return the view of the ring, and note its health."""
         start_s = time.monotonic()
-        if len(self._access.recent_members()) <= SMALL_RING:
-            report = survey_ring(self._access)
+        if (report := self._examine_small_ring()) is not None:
             view, self._health = ring_view(report), ClusterHealth.of_ring(report)
         else:
             self._survey.refresh()
@@ -275,6 +276,16 @@ class ClusterSource:
         pause_s = min(HEALTH_S_MAX, (time.monotonic() - start_s) / SHARE_MAX)
         self._next_health_s = time.monotonic() + max(REFRESH_S, pause_s)
         return view
+
+    def _examine_small_ring(self) -> RingReport | None:
+        """Ask all nodes, also if they are cut off; None for a large ring. Raises ClusterError."""
+        try:
+            is_small = len(self._access.recent_members()) <= SMALL_RING
+        except Unreachable:
+            if (report := survey_ring(self._access)).nodes:
+                return report
+            raise
+        return survey_ring(self._access) if is_small else None
 
     def _watch_job(self, job_id: str) -> JobViewCache:
         with self._lock:

@@ -57,7 +57,6 @@ ADVICE: Mapping[str, str] = {
     "BadRecordsError": "Check whether the input is correct. If it is, allow more bad records.",
     "WorkerDiedError": "If memory ran out, give the workers more memory, or the node fewer slots. "
     "If it was a crash, call the function with this record alone.",
-    "JobCancelledError": "There was no error: the job was cancelled.",
 }
 """What to do next, by the class of the error, if its message does not say."""
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
-from map_reduce.client.cluster.health import ClusterHealth, check_health
+from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
 from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
 from map_reduce.client.formatting import (
     format_duration,
@@ -28,7 +28,7 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import format_calls, format_position, list_stages
+from map_reduce.client.progress import format_calls, format_position, format_share_done, list_stages
 from map_reduce.errors import (
     NoNodeError,
 )
@@ -38,7 +38,8 @@ from map_reduce.session.cluster import Session
 LISTED_MAX = 50
 """Ended jobs in lists for people, unless they ask for all."""
 
-NAME_WIDTH_MIN = 10
+CUT_WIDTHS = (("name", 24), ("owner", 8), ("name", 10))
+"""The columns that are cut if rows are too long, in this order, and the widths that they keep."""
 
 COLUMN_GAP = "  "
 
@@ -66,6 +67,8 @@ def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
                 ended_at_s=ended.ended_at_s,
                 stages=ended.stages,
                 calls=None,
+                fraction=None,
+                remaining_s=None,
             )
         jobs.append(job)
     jobs += [*past.values()][: None if past_max == math.inf else int(past_max)]
@@ -117,11 +120,9 @@ def format_job_list(
                 raise
             note = f"{error}\n\nthese jobs ran inside scripts:\n\n"
         else:
-            try:
+            with access, explaining_outage(access):
                 jobs = all_jobs(access, past_max) if past_max else list_cluster_jobs(access)
                 health = health if as_json else check_health(access)
-            finally:
-                access.close()
     if as_json:
         return msgspec.json.format(msgspec.json.encode(jobs), indent=1).decode()
     more = ""
@@ -135,8 +136,9 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
     """Return a row for each job, and details below it. Names are cut so that the rows fit."""
     cells = [_cells(job) for job in jobs]
     widths = {head: max(len(head), *(len(row[head]) for row in cells)) for head in cells[0]}
-    excess = sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width
-    widths["name"] = min(widths["name"], max(NAME_WIDTH_MIN, widths["name"] - excess))
+    for head, width_min in CUT_WIDTHS:
+        excess = sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width
+        widths[head] = min(widths[head], max(width_min, widths[head] - excess))
     lines = [_format_row({head: head for head in widths}, widths)]
     for job, row in zip(jobs, cells, strict=True):
         lines.append(_format_row(row, widths))
@@ -167,6 +169,7 @@ def _format_row(cells: dict[str, str], widths: dict[str, int]) -> str:
 
 def _details(job: JobInfo) -> str:
     details = [
+        "" if job.fraction is None else format_share_done(job.fraction, job.remaining_s),
         format_position(job.stages),
         "" if job.calls is None else format_calls(job.calls),
         f"waits for {job.waits_for}" if job.waits_for else "",

@@ -30,7 +30,13 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import JobProgress, StageInfo, format_calls
+from map_reduce.client.progress import (
+    WORKING,
+    JobProgress,
+    StageInfo,
+    format_calls,
+    format_share_done,
+)
 from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.errors import (
     JobLostError,
@@ -139,10 +145,12 @@ class JobRecord:
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
         rows = [("job", short_id(self.id)), ("name", self.name)]
         rows += [row for row in (("title", self.title), ("owner", self.owner)) if row[1]]
+        progress = self.progress
         rows += [("state", self.state)]
+        if self.state in WORKING:
+            rows.append(("progress", format_share_done(progress.fraction, progress.remaining_s)))
         rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
         rows += [("took", format_duration(self.time_s))] if self.time_s else []
-        progress = self.progress
         rows += [("tasks", f"{progress.tasks_done:,} of {progress.tasks_total:,}")]
         rows += [("records", f"{progress.records:,}")]
         rows += [("calls", format_calls(progress.calls))] if progress.calls else []

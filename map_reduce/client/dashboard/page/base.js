@@ -151,18 +151,17 @@ export function time(seconds) {
   return `${digits(seconds / 86400)} days`;
 }
 
-/** An estimated time, roughly rounded. */
-function roughly(seconds) {
-  const steps = [1, 2, 3, 5, 7, 10, 15, 20, 30, 45, 60];
-  const unit = [[3600, "h"], [60, "min"], [1, "s"]].find(([length]) => seconds >= 1.5 * length) ?? [1, "s"];
-  const value = seconds / unit[0];
-  const near = value > 60 ? Math.round(value) : steps.reduce((a, b) => (Math.abs(b - value) < Math.abs(a - value) ? b : a));
-  return [near, unit[1]];
+/** An estimated time as a round number and its unit. ``round``: Math.floor or Math.ceil. */
+function roughly(seconds, round) {
+  const [length, unit] = [[3600, "h"], [60, "min"]].find(([one]) => seconds >= 2 * one) ?? [1, "s"];
+  const value = seconds / length;
+  const step = value < 10 ? 1 : value < 60 ? 5 : 10;
+  return [round(value / step) * step, unit];
 }
 
 export function left(span) {
   if (!span) return "too early to say how long it takes";
-  const [low, high] = span.map(roughly);
+  const [low, high] = [roughly(span[0], Math.floor), roughly(span[1], Math.ceil)]; // so the span only grows
   if (low.join() === high.join()) return `about ${low.join(" ")} left`;
   return `${low[1] === high[1] ? low[0] : low.join(" ")} to ${high.join(" ")} left`;
 }

@@ -8,7 +8,7 @@ const STATES = { map: "mapping", reduce: "reducing" };
 const IDLE = ["waiting", "skipped", "not run"];
 
 const PROFILE_S_MIN = 0.3; // less is a handful of samples, mostly of the start of a worker
-const SKIPPED_SHOWN_MAX = 10;
+const SKIPPED_SHOWN_MAX = 5;
 
 export const stateName = (name) => STATES[name] ?? name;
 export const state = (name) => h("span", { class: `state ${name}` }, stateName(name));
@@ -25,6 +25,7 @@ export function jobView(main, id, told, scale = null) {
     section("title", drawTitle, "div", { class: "title" }),
     section("trouble", drawTrouble, "section", { class: "card trouble" }),
     section("failure", drawFailure, "section", { class: "card failure" }),
+    section("cancelled", (about) => about && h("p", {}, h("strong", {}, user(sentence(about.what))))),
     section("far", drawProgress),
     section("stages", drawStages),
     section("skipped", drawSkipped),
@@ -62,7 +63,8 @@ export function jobView(main, id, told, scale = null) {
     const values = {
       title: { id: job.id, name: job.title, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, owner: job.owner, cancels: job.can_cancel && !over },
       trouble: !over && trouble(job),
-      failure: job.failure && { failure: job.failure, command: job.command, id: job.id },
+      cancelled: job.state === "cancelled" && job.failure,
+      failure: job.state !== "cancelled" && job.failure && { failure: job.failure, command: job.command, id: job.id },
       far: { state: job.state, progress, pipeline, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
       stages: pipeline,
       timeline: job.timeline && { line: job.timeline, end, phase: job.state, wide, masters: job.masters },
@@ -72,7 +74,7 @@ export function jobView(main, id, told, scale = null) {
       cost: { at: job.totals_at_s, report, explanation, progress, over, memory: Math.max(0, ...(job.timeline?.marks ?? []).map((mark) => mark[5])) },
       profile: job.stacks?.length > 0 && { stacks: job.stacks, wide },
       counters: job.counters.length && { counters: job.counters, state: job.state, at: job.totals_at_s },
-      skipped: job.skipped.total && job.skipped,
+      skipped: job.skipped.total && { ...job.skipped, state: job.state },
       runs: main.id === "main" && job.runs?.length > 0 && { id: job.id, runs: job.runs, time_s: progress.elapsed_s },
     };
     for (const [name, update] of Object.entries(sections)) update(values[name] || null);
@@ -186,7 +188,7 @@ function drawFailure(about) {
 
 function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
-  const mapped = progress.bytes_total && phase === "map" ? progress.bytes_done / progress.bytes_total : share(progress.maps);
+  const mapped = progress.bytes_total && share(progress.maps) < 1 ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
   const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : left(span);
   const { calls } = progress;
@@ -270,10 +272,11 @@ function drawPartitions(about) {
 
 function drawSlow(about) {
   if (!about) return [];
+  const shown = about.slow.filter((task, at) => at < 3 || task.why !== "runs").slice(0, 6);
   return [
     h("h2", {}, "Slowest tasks"),
     table([["task", "one"], ["time so far", "n"], ["similar tasks took", "n"], ["input read", "n"], ["why it is not done", "text"], ["node", "address"]],
-      about.slow.slice(0, 6).map((task) => [
+      shown.map((task) => [
         [task.name, task.first > 0 && h("small", {}, `its part from record ${count(task.first)} on`)], time(task.for_s), task.expected_s === null ? null : time(task.expected_s),
         task.done === null ? null : percent(task.done), user(task.why === "runs" ? "runs normally" : task.why), user(task.node)])),
   ];
@@ -373,12 +376,15 @@ export function compareView(main, one, other, told) {
   return () => ends.forEach((end) => end());
 }
 
+/** A user's text, cut after two lines until it is clicked. */
+const clipped = (text) => h("span", { class: "clipped", onclick: ({ currentTarget }) => currentTarget.classList.remove("clipped") }, user(text));
+
 function drawSkipped(about) {
   if (!about) return [];
   const shown = about.first.slice(0, SKIPPED_SHOWN_MAX);
   return [
-    h("h2", {}, "Left out", h("small", {}, about.total === 1 ? "1 bad record or key" : `${count(about.total)} bad records or keys`)),
-    shown.length > 0 && table([["record", "text half"], ["error", "text half"]], shown.map(([where, record, error]) => [[user(where), record && h("small", {}, h("code", {}, user(record)))], user(error)])),
+    h("h2", {}, "Left out", h("small", {}, about.total === 1 ? "1 bad record or key" : `${count(about.total)} bad records or keys`, about.state !== "done" && ", in finished tasks")),
+    shown.length > 0 && table([["record", "text half"], ["error", "text half"]], shown.map(([where, record, error]) => [[clipped(where), record && h("small", {}, h("code", {}, clipped(record)))], clipped(error)])),
     about.total > shown.length && h("p", { class: "note next" }, `${count(about.total - shown.length)} more are not shown. `, h("code", {}, "job.bad_records()"), " returns all of them."),
   ];
 }

@@ -164,7 +164,7 @@ function drawAbout({ ring, chosen }) {
     const copies = ring.replicas === 1 ? "on one node only" : `on ${ring.replicas} nodes`;
     return [
       h("h2", {}, "Where the data is"),
-      h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 1 ? ", so they survive if one fails." : "."),
+      h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 2 ? ", so they survive if one fails." : ". If a node fails, jobs can be lost."),
       ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "piece")} of data have too few copies. The nodes are making them.`),
       !ring.copies_known && h("p", {}, "To count the copies in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
       h("p", { class: "note" }, "Choose a node to see its jobs, its last warnings, and who has copies of its data."),
