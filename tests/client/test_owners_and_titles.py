@@ -1,8 +1,11 @@
 """People can tell whose job it is, what it works on, and who cancelled it."""
 
 import msgspec
+import re
+
 import pytest
 
+from map_reduce.client import titles
 from map_reduce.client.titles import make_title
 from map_reduce.jobs.history.entries import SkimmedPastJob
 from map_reduce.messages import CancelJob, Done, InlineItems, PastJob, Progress, Request
@@ -35,3 +38,9 @@ def test_lists_have_the_owner_and_read_entries_without_one():
     for stored, owner in ((fields, "alice"), (fields[:-2], "")):
         line = msgspec.json.decode(msgspec.json.encode(stored), type=SkimmedPastJob).line()
         assert (line.name, line.owner) == ("words", owner)
+
+
+def test_long_parts_of_a_title_keep_both_ends(monkeypatch):
+    monkeypatch.setattr(titles, "_script", lambda: "report.py")
+    monkeypatch.setattr(titles, "_describe_input", lambda _: f"access{'-' * 200}12.log")
+    assert re.fullmatch(r"n+\.\.\.n+ on access-+\.\.\.-+12.log \(report.py\)", make_title("n" * 300, []))

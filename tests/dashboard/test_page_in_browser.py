@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import time
 import types
@@ -22,7 +23,7 @@ from map_reduce.client.dashboard.views import large_ring_view
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, JobCancelledError
 from map_reduce.job import Options
-from map_reduce.messages import NodeStatus
+from map_reduce.messages import MissingNode, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.session.local_cluster import LocalCluster
 
@@ -227,7 +228,7 @@ def test_a_job_is_found_and_cancelled_after_a_question(
         assert job.is_running
         page.get_by_role("button", name="Cancel job").click()
         page.get_by_role("button", name="Yes, cancel it").click()
-        page.locator(".state.cancelled").wait_for()
+        page.get_by_text("The job was cancelled by").wait_for()
         assert page.get_by_role("button", name="Cancel job").count() == 0
     with pytest.raises(JobCancelledError):
         job.result()
@@ -266,7 +267,8 @@ def test_problems_are_on_top_of_every_view_and_old_data_is_marked(
 ) -> None:
     job = script.startup(["a"], inverse, total)
     job.result()
-    missing = Finding("nodes", "", "2 of 3 nodes are in the ring; missing: b.example:9000")
+    lost = MissingNode(Address("b.example", 9000), since_s=1e9)
+    missing = Finding("nodes", "", "2 of 3 nodes are in the ring; missing: b.example:9000", (lost,))
     health = ClusterHealth((missing,)).as_dict()
     cluster = ClusterSource(script._access, "here")
     source = Changed(cluster, health=health, state="map", master="b.example:9000")
@@ -275,7 +277,7 @@ def test_problems_are_on_top_of_every_view_and_old_data_is_marked(
         for view, mark in (("ring", "tr"), (f"job/{job.id}", ".trouble"), ("", "#health")):
             page.goto(f"{shown.address}#/{view}")
             page.locator(mark, has_text="b.example:9000").wait_for()
-            assert "2 of 3 nodes" in page.locator("#health").inner_text()
+            assert re.match(r"2 of 3 nodes.*since.*2001", page.locator("#health").inner_text())
             assert page.get_by_text("All is well").count() == 0
         page.locator(".jobs").first.wait_for()
         source.is_down = True

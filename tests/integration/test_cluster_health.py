@@ -1,5 +1,6 @@
 """Commands, the dashboard and scripts tell the same about a cluster's health."""
 
+import dataclasses
 import json
 import socket
 import time
@@ -14,17 +15,22 @@ from map_reduce.cli.entry_point import main
 from map_reduce.cli.parser import build_parser
 from map_reduce.client import bootstrap
 from map_reduce.client.cluster import connect
+from map_reduce.client.cluster.findings import diagnose_nodes
+from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.jobs import JobInfo
 from map_reduce.client.dashboard.sources import ClusterSource
-from map_reduce.client.formatting import format_cluster
+from map_reduce.client.formatting import format_cluster, format_timestamp
 from map_reduce.client.history import listing
 from map_reduce.errors import NoNodeError, NotTrusted, Unreachable
-from map_reduce.messages import GetNode, GetPlace, HealthProblem
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages import GetNode, GetPlace, HealthProblem, MissingNode
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.ring.census import SilentMember
 from map_reduce.server.discovery import ClusterLocation
 from map_reduce.session import cluster
+from map_reduce.testing import ChaosCluster
 from map_reduce.transport.connection_pool import _connect_socket
 from map_reduce.transport.pyro import PyroTransport
+
 
 
 def test_a_script_without_a_cluster_is_healthy():
@@ -59,14 +65,77 @@ def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsy
             view = page.answer(question)
             assert [problem["description"] for problem in view["health"]["problems"]] == [expected]
         assert all(node["disk"]["total"] and node["cpu"]["total"] for node in view["nodes"])
-        for command, status in {"ring": 5, "doctor": 5, "status": 0, "jobs": 0}.items():
+        statuses = {"ring": 5, "doctor": 5, "status": 0, "jobs": 0, f"show {job.id}": 0}
+        for command, status in statuses.items():
             capsys.readouterr()
-            assert main([command, "--address", address]) == status
+            assert main([*command.split(), "--address", address]) == status
             assert expected in "".join(capsys.readouterr().out.splitlines()[:2])
         main(["status", "--json", "--address", address])
         told = json.loads(capsys.readouterr().out)
         assert (told["health"]["status"], told["silent"]) == (5, [])
         job.release()
+
+
+@pytest.mark.long
+def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
+    address, call = str(local_cluster.nodes[0].address), PyroTransport.call
+    problems = [HealthProblem("disk", "the disk is full")]
+
+    def ill_or_busy(transport, peer, request, timeout_s):
+        if not isinstance(request.body, GetNode):
+            return call(transport, peer, request, timeout_s)
+        if str(peer) != address:
+            raise Unreachable(f"{peer} is busy")
+        return replace(call(transport, peer, request, 30), problems=tuple(problems))
+
+    def told_by_a_job(server):
+        server.startup(["a"], lambda _, line: [(line, 1)], lambda _, ones: sum(ones)).result(60)
+        return capsys.readouterr().err
+
+    monkeypatch.setattr(PyroTransport, "call", ill_or_busy)
+    monkeypatch.setattr(cluster, "CAPACITY_VALID_S", 0)
+    with ServerInterface(address, quiet=True) as server:
+        assert told_by_a_job(server) == ""
+    with ServerInterface(address) as server:
+        _, problem, _ = capsys.readouterr().err.splitlines()
+        assert problem == f"map-reduce: problem with disk (status 5): {address}: the disk is full"
+        assert told_by_a_job(server) == ""
+        problems.append(HealthProblem("certificates", "the certificates end in 1 day"))
+        assert told_by_a_job(server).count("problem with") == 1
+
+
+@pytest.mark.long
+def test_all_views_say_why_a_ring_serves_nothing(capsys):
+    with ChaosCluster(3, settings={"MR_DEAD_AFTER": "0.5"}) as ring, ring.server() as server:
+        last, *others = ring.nodes
+        address = str(last.address)
+        ring.kill(*others)
+        wait_until(lambda: "is cut off" in str(server.health()))
+        view = ClusterSource(server._access, "").answer("ring")
+        assert view["health"]["problems"][0]["nodes"] == [address]
+        assert {node["address"]: node["state"] for node in view["nodes"]}[address] == "cut off"
+        for command in ("status", "jobs"):
+            assert main([command, "--address", address]) == 1
+            assert capsys.readouterr().err.startswith(f"map-reduce: {address} is cut off")
+
+
+def test_a_missing_node_is_one_problem_with_the_time_of_the_oldest_witness():
+    def witness(up_s, since_s):
+        problem = HealthProblem("nodes", "missing: n:3", (MissingNode(Address("n", 3), since_s),))
+        return mock.Mock(up_s=up_s, problems=[problem])
+
+    nodes = {"restarted": witness(5, 2e9), "old": witness(900, 1e9), "new": witness(9, 2e9)}
+    [problem] = ClusterHealth.of_nodes(nodes, {}).as_dict()["problems"]
+    assert problem["description"] == f"missing: n:3 (since {format_timestamp(1e9)})"
+    assert (problem["nodes"], problem["missing"][0]["since_s"]) == (["n:3"], 1e9)
+
+
+def test_nobody_is_told_to_wait_for_a_node_that_is_not_trusted():
+    one, other = (Member(Address("n", port), 1) for port in (1, 2))
+    silent = [SilentMember(one, "it has expired", True), SilentMember(other, "refused")]
+    expired, dead = diagnose_nodes({}, silent)
+    assert (expired.description, expired.advice) == ("n:1: it has expired", "")
+    assert (dead.description, dead.nodes) == ("n:2 does not answer: refused", ("n:2",))
 
 
 def test_expired_certificates_are_called_that(monkeypatch, tmp_path, capsys):
@@ -98,12 +167,14 @@ def test_running_jobs_come_first_then_the_latest_and_all_fit_the_terminal(monkey
         return JobInfo(letter * 64, "n" * 90, "done", "", 1, time_s=1e4, ended_at_s=at_s, kept=kept)
 
     running = JobInfo("c" * 64, "short", "map", "a-long-name.example.org:9000", 1)
+    running = dataclasses.replace(running, owner="o" * 60, fraction=0.429, remaining_s=190)
     monkeypatch.setattr(listing, "list_cluster_jobs", lambda _: [ended("a", 1e9, True), running])
     monkeypatch.setattr(listing, "ClusterHistory", lambda _: None)
     monkeypatch.setattr(listing, "past_jobs", lambda *_: [ended("b", 2e9, False)])
     jobs = listing.all_jobs(None)
     assert [job.id[0] for job in jobs] == ["c", "b", "a"]
     assert max(map(len, listing._format_table(jobs, 80).splitlines())) == 80
+    assert "42 % done, about 3 min left" in listing._format_table(jobs, 80)
 
 
 def test_only_a_random_name_of_a_cluster_is_cut():

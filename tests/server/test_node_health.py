@@ -5,14 +5,20 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
+from map_reduce.client.cluster.findings import diagnose_nodes
+from map_reduce.errors import NotTrusted
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.server import node_count
+from map_reduce.server.clustered import probe
 from map_reduce.server.health import LOG_AFTER_S, STUCK_AFTER_S, NodeHealth, Probe, format_days
 from map_reduce.server.node_count import NodeCounter
 
@@ -140,6 +146,36 @@ def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
     health.step()
     logged = "1 of 3 nodes are in the ring; missing: n:2, n:3"
     assert [problem.text for problem in health.problems()] == [logged]
+
+
+def test_each_missing_node_keeps_its_time_over_a_restart(tmp_path, monkeypatch) -> None:
+    def since_after(count: NodeCounter, members: list[Member], at_s: float) -> dict[int, float]:
+        monkeypatch.setattr(node_count, "time", SimpleNamespace(time=lambda: at_s))
+        count.update(members)
+        problems = health_of(node_counter=count).problems()
+        return {node.address.port: node.since_s for one in problems for node in one.missing}
+
+    count = NodeCounter(lambda member: False, tmp_path, ports)
+    assert since_after(count, [A, B, C], 10) == {}
+    assert since_after(count, [A, B], 20) == {3: 20}
+    assert since_after(count, [A], 30) == {2: 30, 3: 20}
+    count = NodeCounter(lambda member: False, tmp_path, ports)
+    assert since_after(count, [A, B], 40) == {3: 20}
+    assert since_after(count, [A], 50) == {2: 50, 3: 20}
+
+
+def test_a_node_with_expired_certificates_is_not_one_to_start() -> None:
+    count = NodeCounter(lambda member: False)
+    count.update([A, B])
+    count.update([A])
+    peers = mock.Mock(**{"send.side_effect": NotTrusted("n:2: the certificate has expired")})
+    health = health_of(node_counter=count, probe=partial(probe, peers))
+    health.step()
+    node = SimpleNamespace(problems=health.problems(), up_s=1.0)
+    shortage, cause = diagnose_nodes({A: node}, [])
+    assert shortage.text == "1 of 2 nodes are in the ring; no valid certificates: n:2"
+    assert not shortage.advice
+    assert (cause.word, cause.description) == ("certificates", "n:2: the certificate has expired")
 
 
 def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:

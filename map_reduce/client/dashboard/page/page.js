@@ -27,7 +27,7 @@ function told({ values, problem: text, closed, asOf }) {
   const isStale = Boolean(text && asOf && !closed);
   document.body.classList.toggle("stale", isStale);
   problem.hidden = !text || Boolean(closed);
-  problem.replaceChildren(isStale ? h("strong", {}, `Not up to date: shown as of ${moment(asOf)}. `) : "", user(text ? sentence(text) : ""));
+  problem.replaceChildren(isStale ? h("strong", {}, `Not up to date: shown as of ${moment(asOf)}. `) : "", user(text ? text.split("\n").map(sentence).join("\n") : ""));
   if (closed) showDoor();
 }
 

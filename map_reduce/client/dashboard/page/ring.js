@@ -40,7 +40,7 @@ export function ringView(main, told) {
     show();
     if (chosen) about.scrollIntoView({ block: "nearest" });
   };
-  const parts = [part(picture, (values) => [drawRing(values, choose), drawLegend(values.ring)]), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
+  const parts = [part(picture, (values) => members(values.ring).length > 0 && [drawRing(values, choose), drawLegend(values.ring)]), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
   const show = () => {
     if (!ring) return;
     const verdict = !ring.health ? "" : ring.health.healthy ? " All is well." : ` The cluster has ${many(ring.health.problems.length, "problem")}: see above.`;
@@ -161,6 +161,7 @@ const stateName = (node) => STATES[node.state] ?? node.state;
 function drawAbout({ ring, chosen }) {
   const node = ring.nodes.find((one) => one.address === chosen);
   if (!node) {
+    if (!members(ring).length) return [];
     const copies = ring.replicas === 1 ? "on one node only" : `on ${ring.replicas} nodes`;
     return [
       h("h2", {}, "Where the data is"),
