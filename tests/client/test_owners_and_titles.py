@@ -1,8 +1,8 @@
 """People can tell whose job it is, what it works on, and who cancelled it."""
 
-import msgspec
 import re
 
+import msgspec
 import pytest
 
 from map_reduce.client import titles
@@ -43,4 +43,6 @@ def test_lists_have_the_owner_and_read_entries_without_one():
 def test_long_parts_of_a_title_keep_both_ends(monkeypatch):
     monkeypatch.setattr(titles, "_script", lambda: "report.py")
     monkeypatch.setattr(titles, "_describe_input", lambda _: f"access{'-' * 200}12.log")
-    assert re.fullmatch(r"n+\.\.\.n+ on access-+\.\.\.-+12.log \(report.py\)", make_title("n" * 300, []))
+    assert re.fullmatch(
+        r"n+\.\.\.n+ on access-+\.\.\.-+12.log \(report.py\)", make_title("n" * 300, [])
+    )

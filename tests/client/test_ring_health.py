@@ -90,7 +90,7 @@ def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
     flaws = "n:3 does not answer", "more"
     report = replace(WELL, nodes=sick, wrong=("R1: a rule",), flaws=flaws)
     assert list_findings(report) == [
-        "problem with ring (status 1): n:3 does not answer, and 2 more",
+        "problem with ring (status 1): n:3 does not answer; map-reduce ring lists 2 more",
         "problem with nodes (status 6): 2 of 3",
         "problem with records (status 3): n:2: none",
         "problem with disk (status 5): n:2: full",

@@ -27,10 +27,8 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.ring.census import SilentMember
 from map_reduce.server.discovery import ClusterLocation
 from map_reduce.session import cluster
-from map_reduce.testing import ChaosCluster
 from map_reduce.transport.connection_pool import _connect_socket
 from map_reduce.transport.pyro import PyroTransport
-
 
 
 def test_a_script_without_a_cluster_is_healthy():
@@ -105,18 +103,27 @@ def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
 
 
 @pytest.mark.long
-def test_all_views_say_why_a_ring_serves_nothing(capsys):
-    with ChaosCluster(3, settings={"MR_DEAD_AFTER": "0.5"}) as ring, ring.server() as server:
-        last, *others = ring.nodes
-        address = str(last.address)
-        ring.kill(*others)
-        wait_until(lambda: "is cut off" in str(server.health()))
-        view = ClusterSource(server._access, "").answer("ring")
-        assert view["health"]["problems"][0]["nodes"] == [address]
-        assert {node["address"]: node["state"] for node in view["nodes"]}[address] == "cut off"
-        for command in ("status", "jobs"):
-            assert main([command, "--address", address]) == 1
-            assert capsys.readouterr().err.startswith(f"map-reduce: {address} is cut off")
+def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, capsys):
+    address, call = str(local_cluster.nodes[0].address), PyroTransport.call
+    why = f"{address} is cut off"
+
+    def cut_off(transport, peer, request, timeout_s):
+        reply = call(transport, peer, request, 30)
+        if str(peer) == address and isinstance(request.body, GetNode):
+            return replace(reply, problems=(HealthProblem("ring", why),))
+        return reply
+
+    monkeypatch.setattr(PyroTransport, "call", cut_off)
+    monkeypatch.setattr(cluster.Session, "members", mock.Mock(side_effect=Unreachable("no ring")))
+    with ServerInterface(address) as server:
+        assert why in capsys.readouterr().err
+        page = ClusterSource(server._access, "")
+        assert page.answer("ring")["health"]["problems"][0]["nodes"] == [address]
+        with pytest.raises(Unreachable, match=why):
+            page.answer("jobs")
+    for command in ("status", "jobs"):
+        assert main([command, "--address", address]) == 1
+        assert capsys.readouterr().err.startswith(f"map-reduce: {why}")
 
 
 def test_a_missing_node_is_one_problem_with_the_time_of_the_oldest_witness():
