@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.cluster.health import ClusterHealth
+from map_reduce.client.cluster.health import ClusterHealth, explaining_outage
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
-from map_reduce.client.cluster.ring_report import survey_ring
+from map_reduce.client.cluster.ring_report import RingReport, survey_ring
 from map_reduce.client.dashboard.cache import SHARE_MAX
 from map_reduce.client.dashboard.views import (
     job_entry,
@@ -36,7 +36,7 @@ from map_reduce.client.history.sources import (
     find_past_job,
     list_past_lines,
 )
-from map_reduce.errors import ClusterError, JobLostError
+from map_reduce.errors import ClusterError, JobLostError, Unreachable
 from map_reduce.messages import (
     ENDED,
     CancelJob,
@@ -101,6 +101,10 @@ SOURCES_MAX = 200
 
 
 TOTALS_S_MAX, LIST_S_MAX = 20.0, 5.0
+
+
+TOTALS_OLD_S = 3.0
+"""If the counters and the cost of a job are older, the page says from when they are."""
 
 
 MASTER_SHARE_MAX = 0.005
@@ -210,13 +214,15 @@ class ClusterSource:
         """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
         kind, _, job_id = question.partition("/")
         if question == "jobs":
-            values = self._all_jobs()
+            with explaining_outage(self._access):
+                values = self._all_jobs()
         elif question == "ring":
             values = self._ring()
         elif kind == "prints" and names.is_job_id(job_id):
             values = self._watch_prints(job_id).view()
         elif kind == "job" and names.is_job_id(job_id):
-            values = self._watch_job(job_id).view()
+            with explaining_outage(self._access):
+                values = self._watch_job(job_id).view()
             values = {**values, "runs": self._past.other_runs(values), "can_cancel": True}
         else:
             raise KeyError(question)
@@ -260,8 +266,7 @@ class ClusterSource:
     def _ring(self) -> dict[str, Any]:
         """Return the view of the ring, and note its health."""
         start_s = time.monotonic()
-        if len(self._access.recent_members()) <= SMALL_RING:
-            report = survey_ring(self._access)
+        if (report := self._examine_small_ring()) is not None:
             view, self._health = ring_view(report), ClusterHealth.of_ring(report)
         else:
             self._survey.refresh()
@@ -271,6 +276,16 @@ class ClusterSource:
         pause_s = min(HEALTH_S_MAX, (time.monotonic() - start_s) / SHARE_MAX)
         self._next_health_s = time.monotonic() + max(REFRESH_S, pause_s)
         return view
+
+    def _examine_small_ring(self) -> RingReport | None:
+        """Ask all nodes, also if they are cut off; None for a large ring. Raises ClusterError."""
+        try:
+            is_small = len(self._access.recent_members()) <= SMALL_RING
+        except Unreachable:
+            if (report := survey_ring(self._access)).nodes:
+                return report
+            raise
+        return survey_ring(self._access) if is_small else None
 
     def _watch_job(self, job_id: str) -> JobViewCache:
         with self._lock:
@@ -343,6 +358,7 @@ class JobViewCache:
         self._replicas = access.cluster.replicas
         self._poller = JobPoller(access, job_id, None)
         self._tally, self._figures = Tally(), Figures()
+        self._totals_at_s = 0.0  # when the sums came, in seconds since 1970
         self._next_totals_s = 0.0  # when to ask for the sums again
         self._next_tasks_s = 0.0  # when to ask for the tasks again
         self._last_tasks: JobTasks | None = None
@@ -362,6 +378,7 @@ class JobViewCache:
         has_ended = status.progress.phase in ENDED
         if has_ended or status.figures.attempts:  # only the master adds them up
             self._tally, self._figures = status.tally, status.figures
+            self._totals_at_s = time.time()
         if wants_totals:
             self._next_totals_s = _next_request_s(start_s, TOTALS_S_MAX)
         status = msgspec.structs.replace(status, tally=self._tally, figures=self._figures)
@@ -369,6 +386,8 @@ class JobViewCache:
         self._timeline = self._timeline if tasks is None else tasks.timeline
         job = status_to_past_job(status, self._command)
         job_view = job_page_view(job, tasks, replicas=self._replicas, status=status)
+        if self._totals_at_s and time.time() - self._totals_at_s > TOTALS_OLD_S:
+            job_view["totals_at_s"] = self._totals_at_s
         if status.waiting_for:
             members = [str(member) for member in self._access.last_members]
             job_view["waiting_for"] = [format_missing_nodes(status.waiting_for, members)]

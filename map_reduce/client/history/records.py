@@ -30,7 +30,13 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import JobProgress, StageInfo, format_calls
+from map_reduce.client.progress import (
+    WORKING,
+    JobProgress,
+    StageInfo,
+    format_calls,
+    format_share_done,
+)
 from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.errors import (
     JobLostError,
@@ -139,15 +145,17 @@ class JobRecord:
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
         rows = [("job", short_id(self.id)), ("name", self.name)]
         rows += [row for row in (("title", self.title), ("owner", self.owner)) if row[1]]
+        progress = self.progress
         rows += [("state", self.state)]
+        if self.state in WORKING:
+            rows.append(("progress", format_share_done(progress.fraction, progress.remaining_s)))
         rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
         rows += [("took", format_duration(self.time_s))] if self.time_s else []
-        progress = self.progress
         rows += [("tasks", f"{progress.tasks_done:,} of {progress.tasks_total:,}")]
         rows += [("records", f"{progress.records:,}")]
         rows += [("calls", format_calls(progress.calls))] if progress.calls else []
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
-        if self.counters and self.state not in ENDED:
+        if self.counters and self.state != "done":
             rows.append(("", "counters are those of finished tasks; records include running ones"))
         if self.skipped_total:
             rows.append(("left out", f"{self.skipped_total:,} records and keys"))
@@ -214,7 +222,12 @@ def find_script_record(prefix: str) -> JobRecord:
     return _to_record(past, replicas=1)
 
 
-def find_job_record(address: str | None, certs: str | Path | None, prefix: str) -> JobRecord:
+def find_job_record(
+    address: str | None,
+    certs: str | Path | None,
+    prefix: str,
+    on_connect: Callable[[Session], None] = lambda access: None,
+) -> JobRecord:
     """Return what ``map-reduce show`` prints, about a job of the cluster, or else of a script."""
     try:
         access = open_cluster(address, certs)
@@ -223,6 +236,7 @@ def find_job_record(address: str | None, certs: str | Path | None, prefix: str) 
             raise
         return find_script_record(prefix)
     try:
+        on_connect(access)
         return find_cluster_record(access, prefix)
     except JobLostError:
         if not no_cluster_is_named(address):

@@ -3,7 +3,7 @@
 // The outer ring has the arc that each node owns, in the colour of its place. Further inside, in the
 // same sector, are the arcs that it keeps copies of: those of the nodes before it, one ring each.
 
-import { count, follow, h, illNodes, legend, many, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
+import { count, follow, h, illNodes, legend, many, missingNodes, moment, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
 import { ENDED, state } from "./job.js";
 
 const R = 190;
@@ -40,7 +40,7 @@ export function ringView(main, told) {
     show();
     if (chosen) about.scrollIntoView({ block: "nearest" });
   };
-  const parts = [part(picture, (values) => [drawRing(values, choose), drawLegend(values.ring)]), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
+  const parts = [part(picture, (values) => members(values.ring).length > 0 && [drawRing(values, choose), drawLegend(values.ring)]), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
   const show = () => {
     if (!ring) return;
     const verdict = !ring.health ? "" : ring.health.healthy ? " All is well." : ` The cluster has ${many(ring.health.problems.length, "problem")}: see above.`;
@@ -161,10 +161,11 @@ const stateName = (node) => STATES[node.state] ?? node.state;
 function drawAbout({ ring, chosen }) {
   const node = ring.nodes.find((one) => one.address === chosen);
   if (!node) {
+    if (!members(ring).length) return [];
     const copies = ring.replicas === 1 ? "on one node only" : `on ${ring.replicas} nodes`;
     return [
       h("h2", {}, "Where the data is"),
-      h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 1 ? ", so they survive if one fails." : "."),
+      h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 2 ? ", so they survive if one fails." : ". If a node fails, jobs can be lost."),
       ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "piece")} of data have too few copies. The nodes are making them.`),
       !ring.copies_known && h("p", {}, "To count the copies in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
       h("p", { class: "note" }, "Choose a node to see its jobs, its last warnings, and who has copies of its data."),
@@ -196,7 +197,7 @@ const COLUMNS = [["node", "address"], ["state", "one"], ["task slots", "meter"],
 
 function drawTable({ ring, chosen, sought }, choose) {
   const ill = illNodes(ring.health);
-  const missing = illNodes(ring.health, "nodes").filter((address) => address.includes(sought) && !ring.nodes.some((node) => node.address === address));
+  const missing = missingNodes(ring.health).filter(({ address }) => address.includes(sought) && !ring.nodes.some((node) => node.address === address));
   const isIll = (node) => node.state !== "member" || ill.includes(node.address);
   const nodes = ring.nodes.filter((node) => node.address.includes(sought)).sort((a, b) => isIll(b) - isIll(a));
   const listed = nodes.slice(0, ROWS_MAX);
@@ -211,7 +212,7 @@ function drawTable({ ring, chosen, sought }, choose) {
     meter(node.disk, ({ used, total }) => `${size(total - used)} free`, true),
     node.known && size(node.bytes),
   ];
-  const missingCells = (address) => [numbered("", user(address)), h("span", { class: "state failed" }, "missing"), ...COLUMNS.slice(2).map(() => null)];
+  const missingCells = (node) => [numbered("", user(node.address)), [h("span", { class: "state failed" }, node.is_frozen ? "frozen" : node.distrust ? "not trusted" : "missing"), h("small", {}, `since ${moment(node.since_s * 1000)}`)], ...COLUMNS.slice(2).map(() => null)];
   if (!nodes.length && !missing.length) return h("p", { class: "note" }, "No node has an address like that.");
   return [
     table(COLUMNS, [...missing.map(missingCells), ...listed.map(cells)]),
