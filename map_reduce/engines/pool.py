@@ -34,6 +34,7 @@ from map_reduce.engines.site_retries import Sites, SiteSearch
 from map_reduce.engines.size import EngineSize
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import (
+    AttemptId,
     BlockItems,
     BlockText,
     Failed,
@@ -145,6 +146,10 @@ class EnginePool:
                     self._events.put(partial(_cancel, task, future))
         if not further:
             self._events.put(partial(self._forget, names.of_job(job_id)))
+
+    def withdraw(self, attempt: AttemptId) -> bool:
+        """Return False: the engine can begin an attempt at any time."""
+        return False
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
         """Let the engine forget the map outputs and side inputs whose names begin like this."""

@@ -111,10 +111,6 @@ class RecordWindow:
     Args:
         patience_s: the average time for a record; slower ones are given back.
         size_bytes: the size of the split.
-
-    Attributes:
-        begun_before: the records before this one have begun, or can begin, before the mapping
-            thread takes them (``calls/dispatcher.py``). They are not given back.
     """
 
     def __init__(
@@ -126,7 +122,7 @@ class RecordWindow:
     ) -> None:
         self.rest: Rest | None = None  # what was given back
         self.has_ended_early = False
-        self.begun_before: float = 0
+        self._kept_before: float = 0  # no record before this one is given back
         self._first = first
         self._last = last
         self._patience_s = patience_s
@@ -257,6 +253,13 @@ class RecordWindow:
                     self._since_s = time.monotonic()
                     self._last_check = -1, 0.0
 
+    def keep_before(self, number: float) -> bool:
+        """Give back no record before this one: these can begin before the mapping thread takes them
+        (``calls/dispatcher.py``). Returns False if records have been given back already."""
+        with self._lock:
+            self._kept_before = number
+            return self.rest is None
+
     def end_early(self) -> None:
         """Map no more records after the current one, and give none to others."""
         with self._lock:
@@ -309,7 +312,7 @@ class RecordWindow:
             if part is None or self._since_s is None:
                 return None
             read, taken = part.read, part.start + len(part.batch.values) - length_hint(self._left)
-            if read.number + taken < self.begun_before:
+            if read.number + taken < self._kept_before:
                 return None
             started = read.number + taken - self._first
             end = part.end if self._last is None else min(part.end, self._last - read.number)

@@ -23,11 +23,13 @@ Answer = Done | Queued | Busy | No | JobOver | NoJob
 class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Stop the attempt if it runs; it is not reported. -> Done, No
 
-    ``epoch`` is the master's.
+    ``epoch`` is the master's. ``if_waiting``: only if it still waits for a slot; otherwise the
+    answer is No, and the attempt goes on.
     """
 
     attempt: AttemptId
     epoch: int
+    if_waiting: bool = False
 
 
 class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -69,6 +69,7 @@ class Preempt(_Frame, frozen=True):
     """Give back the records that this attempt has not begun: another job needs its slot."""
 
     number: int
+    is_wanted: bool  # False: no longer
 
 
 class SetAllowance(_Frame, frozen=True):

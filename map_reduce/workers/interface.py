@@ -51,6 +51,9 @@ class WorkerPool(Protocol):
         """End the attempts, running or queued, whose id begins with these values (:func:`matches`),
         without reporting them."""
 
+    def withdraw(self, attempt: AttemptId) -> bool:
+        """Stop an attempt if it surely has not begun. Returns whether it was stopped."""
+
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
         """Delete the map outputs and side inputs whose names begin like this, if the pool keeps
         any."""

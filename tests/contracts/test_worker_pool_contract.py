@@ -63,6 +63,21 @@ def pairs(index: int, item: Any) -> list[tuple[Any, int]]:
     return [(item, 1)]
 
 
+def test_only_an_attempt_that_has_not_begun_is_withdrawn(
+    pool: WorkerPool, gate: Gate, way_on: Gate
+) -> None:
+    running = order(held(gate, way_on), [1])
+    first = start(pool, running)
+    gate.wait()
+    second = start(pool, order(pairs, [], task=1))
+    assert not pool.withdraw(running.attempt)
+    assert pool.withdraw(AttemptId("job", "whole", 1, 0))
+    assert pool.busy() == 1
+    let_on(way_on)
+    first.outcome()
+    assert second.is_empty
+
+
 def held(gate: Gate, way_on: Gate) -> Callable[[int, Any], list[tuple[str, str]]]:
     """A map that says at ``gate`` that it runs, then waits at ``way_on``."""
     here, there = gate.path, way_on.path

@@ -416,10 +416,12 @@ def test_records_of_later_batches_are_given_back_too() -> None:
 
 def test_records_whose_calls_have_begun_are_not_given_back() -> None:
     window = RecordWindow(patience_s=0.0, size_bytes=100)
-    values, window.begun_before = at_first_record(window, batch_of(5)), 2
+    values = at_first_record(window, batch_of(5))
+    assert window.keep_before(2)
     assert window.give_back(time.monotonic() + LATER_S, is_preempted=True) is None
     next(values)
     assert window.give_back(time.monotonic() + LATER_S, is_preempted=True).first == 2
+    assert not window.keep_before(math.inf)
 
 
 def test_a_preempted_attempt_goes_on_while_reading_again_would_cost_more(monkeypatch) -> None:

@@ -53,6 +53,24 @@ def test_a_node_without_extra_slots_makes_room(tmp_path, monkeypatch, limits):
         check_that_a_small_job_passes(server, tmp_path, **limits)
 
 
+def test_calls_go_on_behind_a_slow_one_when_the_other_job_has_ended(tmp_path):
+    slow = SlowFunction(tmp_path)
+    (others := tmp_path / "others").mkdir()
+    other = SlowFunction(others)
+
+    def call(number):
+        if number == 0:
+            eventually(lambda: len(slow.calls()) == 1999)
+        return slow(number)
+
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        long_job = server.read(range(2000)).map(call, concurrency=4).start()
+        slow.await_long_task()
+        server.read(range(4)).map(other).collect()  # long enough for a preemption
+        slow.hurry()
+        assert long_job.result() == slow.calls() == [*range(2000)]
+
+
 def test_on_a_ring_a_gpu_goes_to_the_new_job(tmp_path):
     with ChaosCluster(1, settings={"MR_GPUS": "7"}) as cluster, cluster.server() as server:
         check_that_a_small_job_passes(server, tmp_path, Options(gpus_per_worker=1))

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import chain
 
-from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect, Start, Stop
+from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect, Start, Stop, Withdraw
 from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
@@ -158,6 +158,7 @@ class FakeCluster:
         self.starts: list[Start] = []
         self.all_starts: list[Start] = []
         self.stops: list[Stop] = []
+        self.withdrawals: list[Withdraw] = []  # to be answered
         self.events: list[Event] = []
         self.ending: JobEnd | None = None
         self.backups = 0
@@ -181,6 +182,8 @@ class FakeCluster:
                 node = self.nodes.get(effect.node)
                 if node is not None:
                     node.running.pop(effect.attempt, None)
+            elif isinstance(effect, Withdraw):
+                self.withdrawals.append(effect)
             elif isinstance(effect, Commit):
                 self.batches.append(effect)
                 self.all_batches.append(effect)

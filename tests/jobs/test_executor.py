@@ -79,6 +79,7 @@ class Pool:
         self.give_back = {}
         self.arrived = threading.Semaphore(0)
         self.stopped = []
+        self.waiting = set()
 
     def submit(self, task):
         self.assignments[task.order.attempt] = (task.local, task.ended)
@@ -87,6 +88,9 @@ class Pool:
 
     def stop(self, *what):
         self.stopped.append(what)
+
+    def withdraw(self, attempt):
+        return attempt in self.waiting
 
     def running(self):
         return ()
@@ -253,12 +257,31 @@ def test_a_full_node_takes_attempts_of_a_job_that_has_less_than_its_share(attemp
 def test_a_job_that_was_refused_is_invited_at_once_when_another_has_ended(attempts, world):
     for task in (0, 1):
         attempts.start(order(task))
-    for job, answer in (("queued", Queued()), ("refused", Busy())):
-        other = msgspec.structs.replace(order(), attempt=AttemptId(job, "map", 0, 0))
+    for task, answer in enumerate([Queued(), Busy()]):
+        other = msgspec.structs.replace(order(), attempt=AttemptId("refused", "map", task, 0))
         assert attempts.start(other) == answer
     attempts.end_job("job", blocks=False)
     assert world.arrived.acquire(timeout=WAIT_S)
     assert world.received == [RoomAgain("refused", ME)]
+
+
+def test_only_an_attempt_that_waits_is_withdrawn(attempts, pool):
+    attempts.start(order(0, epoch=2))
+    withdrawal = StopAttempt(order(0).attempt, 2, if_waiting=True)
+    assert isinstance(attempts.stop(withdrawal), No)
+    pool.waiting.add(order(0).attempt)
+    assert isinstance(attempts.stop(msgspec.structs.replace(withdrawal, epoch=1)), No)
+    assert not pool.stopped
+    assert attempts.stop(withdrawal) == Done()
+    assert pool.stopped
+
+
+def test_a_new_job_gets_into_a_node_that_is_full_of_long_ones(attempts, pool):
+    for number in range(20):
+        long = msgspec.structs.replace(order(), attempt=AttemptId(f"job {number}", "map", 0, 0))
+        assert attempts.start(long) in (Done(), Queued())
+        assert pool.arrived.acquire(timeout=WAIT_S)
+        pool.give_back[long.attempt](Rest(1, 100, 1, 1.0, 0.0))
 
 
 def test_an_old_master_is_fenced_off(attempts):

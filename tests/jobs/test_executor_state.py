@@ -28,6 +28,7 @@ def services(now_s=lambda: 0.0):
     return ExecutorState(
         now_s=now_s,
         attempts_max=8,
+        slots=2,
         give_up_s=30,
         is_over=lambda job_id: False,
         has_output=lambda name: True,
@@ -117,7 +118,7 @@ def test_nothing_is_remembered_of_a_job_that_has_ended():
 
 
 def test_jobs_that_were_refused_are_invited_in_order():
-    here = services(count().__next__)
+    here = services(count(step=0.001).__next__)
     at_work = [order(job=f"job{number}") for number in range(8)]
     taken = [one for one in at_work if here.take(one) == (Done(), True)]
     for job, priority in (("late", 1.0), ("later", 1.0), ("urgent", 100.0)):

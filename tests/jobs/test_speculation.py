@@ -4,8 +4,8 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, raised, scheduler_of
 
-from map_reduce.jobs.scheduling.effects import Stop
-from map_reduce.jobs.scheduling.events import AttemptTaken
+from map_reduce.jobs.scheduling.effects import Stop, Withdraw
+from map_reduce.jobs.scheduling.events import AttemptTaken, AttemptWithdrawn
 from map_reduce.jobs.scheduling.speculation import backups_max
 from map_reduce.messages import AttemptId, AttemptsRunning, Running, TaskRules
 
@@ -277,8 +277,8 @@ def test_no_short_task_waits_where_tasks_are_few():
     assert len(cluster.scheduler.map_queue) == 2  # for whoever is free first
 
 
-@pytest.mark.parametrize("backups", [True, False])
-def test_a_task_that_waits_for_a_slot_moves_to_an_idle_node(backups):
+def queue_beside_an_idle_node(backups):
+    """Returns the cluster, and an attempt that has waited on A for too long while C is idle."""
     cluster = cluster_of(job(*map(lines, range(3))), backups=backups)
     cluster.join(A, slots=1)  # so that one task waits behind another
     cluster.take_all()
@@ -288,6 +288,27 @@ def test_a_task_that_waits_for_a_slot_moves_to_an_idle_node(backups):
     cluster.take_all()
     assert len(cluster.all_starts) == 3  # not at once
     pass_time(cluster, 1.5)
+    return cluster, waiting
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_without_backups_a_task_moves_only_if_its_node_says_that_it_has_not_begun(has_begun):
+    cluster, waiting = queue_beside_an_idle_node(backups=False)
+    assert set(cluster.withdrawals) == {Withdraw(A, waiting)}
+    assert len(cluster.all_starts) == 3
+    if not has_begun:
+        del cluster.nodes[A].running[waiting]
+        [moved] = cluster.feed(AttemptWithdrawn(waiting, A))
+        assert (moved.node, moved.attempt.task) == (C, waiting.task)
+        assert cluster.feed(AttemptWithdrawn(waiting, A)) == ()
+    cluster.settle()
+    cluster.check_result()
+    assert not cluster.stops
+    assert cluster.ending.figures.repeated == 0
+
+
+def test_a_task_that_waits_for_a_slot_moves_to_an_idle_node():
+    cluster, waiting = queue_beside_an_idle_node(backups=True)
     assert [(stop.node, stop.attempt) for stop in cluster.stops] == [(A, waiting)]
     [moved] = [start for start in cluster.all_starts if start.node == C]
     assert (moved.attempt.task, moved.attempt.number, moved.careful) == (waiting.task, 1, False)

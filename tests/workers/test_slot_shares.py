@@ -50,6 +50,7 @@ class Node:
         for task in [task for task in self.ends_s if task.job.job_id == job]:
             del self.ends_s[task]
             self.queue.end(task)
+        self.queue.end_job(job)
 
     def run(self, seconds):
         """Returns how many tasks each job runs afterwards."""
@@ -68,7 +69,8 @@ class Node:
                 self.arriving.append(task.order)
                 if (following := self._start(task.job)) is not None:
                     self.changes += following.job != task.job
-        self.preemptions.update(task.job.job_id for task in self.queue.rebalance())
+        changed = self.queue.rebalance()
+        self.preemptions.update(task.job.job_id for task in changed if task.is_preempted)
         while self._start(None):
             pass
         self.now_s += TICK_S
@@ -147,6 +149,63 @@ def test_a_third_job_that_has_used_little_gives_a_new_one_no_claim_for_the_past(
     node.slot_s.clear()
     node.run(100)
     assert node.slot_s["long"] == pytest.approx(node.slot_s["new"], rel=0.3)
+
+
+@pytest.mark.parametrize(("slots", "gpus"), [(1, 0), (2, 0), (2, 1)])
+@pytest.mark.parametrize(("priority", "share_min"), [(1, 0.15), (100, 0.6)])
+def test_a_stream_of_small_jobs_does_not_starve_a_long_one(priority, share_min, slots, gpus):
+    node = busy_node(slots, gpus, has_memory=False, priority=priority, gpus_per_worker=gpus)
+    small, seconds = [], 4 * GPU_TURN_S if gpus else 100
+    for number in range(round(seconds / TICK_S)):
+        for job in [job for job in small if node.slot_s[job] >= 0.75]:
+            small.remove(job)
+            node.remove(job)
+        if len(small) < 4:
+            small.append(str(number))
+            node.add(small[-1], tasks=1, gpus_per_worker=gpus)
+        node.run(TICK_S)
+    assert node.slot_s["long"] > share_min * seconds * (gpus or slots)
+    assert len(node.slot_s) > 5
+
+
+def test_a_new_job_of_a_lower_priority_has_the_gpu_for_a_part_of_a_turn():
+    node = busy_node(gpus=1, priority=2, gpus_per_worker=1)
+    node.add("new", gpus_per_worker=1)
+    node.run(GPU_TURN_S)
+    assert node.slot_s["new"] == pytest.approx(GPU_TURN_S / 2, abs=5)
+
+
+def test_a_job_keeps_its_gpu_between_two_stages_but_not_beyond_its_end():
+    node = busy_node(gpus=1, gpus_per_worker=1)
+    node.add("new", task_s=2, tasks=1, gpus_per_worker=1)
+    while not node.arriving or not node.slot_s["new"] >= 2:
+        node.run(TICK_S)
+    node.arriving.clear()
+    assert node.run(3) == {}
+    node.remove("new")
+    assert node.run(0.5) == {"long": 1}
+
+
+def test_a_job_without_gpus_does_not_end_the_turn_of_one_with_them():
+    node = busy_node(slots=1, gpus=1, has_memory=False, gpus_per_worker=1)
+    node.add("new", gpus_per_worker=1)
+    node.run(20)
+    for _ in range(5):
+        node.add("small", tasks=1)
+        assert node.run(2) == {"small": 1}
+        node.remove("small")
+        assert node.run(20) == {"new": 1}
+
+
+def test_a_task_goes_on_if_its_slot_is_no_longer_needed():
+    node = busy_node(slots=1, has_memory=False)
+    node.add("new", tasks=1)
+    [task] = node.ends_s
+    while not task.is_preempted:
+        node.run(TICK_S)
+    node.remove("new")
+    assert node.queue.rebalance() == [task]
+    assert not task.is_preempted
 
 
 def test_a_job_takes_no_more_than_it_can_use():

@@ -98,7 +98,7 @@ class AttemptCalls:
         )
         divert_streams()
         if not self._is_serial:
-            self._tracker.window.begun_before = math.inf
+            self._tracker.window.keep_before(math.inf)
         with ExitStack() as stack:
             restore = partial(self._restore, self._open_journals(stack))
             dispatcher, loop = self._create_dispatcher(), get_event_loop()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -121,8 +122,8 @@ class Dispatcher:
         try:
             while not self._is_ending:
                 self._allowance = self._tracker.allowance or self._allowance
-                if upcoming is not None and self._tracker.is_preempted:
-                    self._drain(upcoming)
+                if upcoming is not None:
+                    self._follow_preemption(upcoming)
                 for _ in range(RECORDS_PER_ROUND):
                     if upcoming is None or not self._can_admit(upcoming):
                         break
@@ -144,9 +145,14 @@ class Dispatcher:
                 task.cancel()
             self._journal.flush()
 
-    def _drain(self, upcoming: RecordCall) -> None:
-        self._buffer.is_draining = True
-        self._tracker.window.begun_before = upcoming.number
+    def _follow_preemption(self, upcoming: RecordCall) -> None:
+        """Stop admitting records ahead of the map loop, or begin that again."""
+        buffer, window = self._buffer, self._tracker.window
+        if self._tracker.is_preempted:
+            buffer.is_draining = True
+            window.keep_before(upcoming.number)
+        elif buffer.is_draining:
+            buffer.is_draining = not window.keep_before(math.inf)
 
     async def _await_change(self) -> None:
         timer = asyncio.get_running_loop().call_later(CHECK_S, self.wake)

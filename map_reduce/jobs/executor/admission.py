@@ -38,6 +38,10 @@ class Admission:
     def __contains__(self, job_id: str) -> bool:
         return job_id in self._admitted
 
+    def is_new(self, job_id: str) -> bool:
+        """Whether the job has a seat, or has not been admitted yet."""
+        return job_id in self._seats or job_id not in self._admitted
+
     def free_seats(self, active: set[str], now_s: float) -> int:
         """How many more jobs can be admitted. ``active``: the jobs with attempts on the node."""
         for job_id, seat in [*self._seats.items()]:

@@ -230,9 +230,11 @@ class Executor:
         attempt = order.attempt
         with self._lock:
             master = self._state.masters().get(attempt.job_id)
-            refusal = self._state.stop_attempt(order)
-        if refusal is not None:
-            return refusal
+            if (refusal := self._state.check_epoch(order)) is not None:
+                return refusal
+            if order.if_waiting and not self._pool.withdraw(attempt):
+                return No(f"{attempt} does not wait for a slot")
+            self._state.forget(attempt)
         if master is not None:
             self._reporter.withdraw(master, attempt)
         self._reporter.invite()

@@ -119,7 +119,7 @@ class ExecutorState:
         give_up_s: float,
         is_over: Callable[[str], bool],
         has_output: Callable[[str], bool],
-        slots: float = math.inf,
+        slots: int,
     ) -> None:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
@@ -175,6 +175,8 @@ class ExecutorState:
         """Whether the order's job has its fair share of attempts here already."""
         jobs = Counter(attempt.job_id for attempt in self.orders)
         job_id = order.attempt.job_id
+        if not jobs[job_id] and self._admission.is_new(job_id):
+            return False  # however many long jobs there are; the seats limit the new ones
         share = self._attempts_max // len(jobs.keys() | {job_id})
         return jobs[job_id] >= share or len(self.orders) >= 2 * self._attempts_max
 
@@ -236,12 +238,6 @@ class ExecutorState:
             return outcome.kept is not None or self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
-    def stop_attempt(self, message: StopAttempt) -> No | None:
-        """Forget an attempt, which is then ended. Returns a refusal if the order's epoch is old."""
-        if (refusal := self.check_epoch(message)) is None:
-            self._forget(message.attempt)
-        return refusal
-
     def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
         """Return a refusal if the order is from an earlier master."""
         job = self._jobs.get(message.attempt.job_id)
@@ -249,14 +245,15 @@ class ExecutorState:
             return No(f"{job.master} has taken over job {message.attempt.job_id}")
         return None
 
-    def _forget(self, attempt: AttemptId) -> None:
+    def forget(self, attempt: AttemptId) -> None:
+        """Forget an attempt, which is then no longer wanted."""
         for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
             known.pop(attempt, None)
         self.call_links.pop(attempt, None)
 
     def end_job(self, job_id: str) -> None:
         for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:
-            self._forget(attempt)
+            self.forget(attempt)
         self._jobs.pop(job_id, None)
         self._refused.pop(job_id, None)
         self._invited.discard(job_id)
@@ -312,7 +309,7 @@ class ExecutorState:
         if job is None or order is None or outcome is None or job.epoch != epoch:
             return
         end = self._end_of(attempt)
-        self._forget(attempt)
+        self.forget(attempt)
         self._kept.keep(order, end, outcome)
 
     def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:

@@ -47,7 +47,15 @@ from map_reduce.jobs.master.journal import Fenced, Journal
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
 from map_reduce.jobs.master.orders import Orders, without_lease
 from map_reduce.jobs.master.specification import read_specification
-from map_reduce.jobs.scheduling.effects import Allow, Commit, Finish, SchedulerEffect, Start, Stop
+from map_reduce.jobs.scheduling.effects import (
+    Allow,
+    Commit,
+    Finish,
+    SchedulerEffect,
+    Start,
+    Stop,
+    Withdraw,
+)
 from map_reduce.jobs.scheduling.events import (
     AttemptTaken,
     Cancel,
@@ -659,6 +667,8 @@ class JobMaster:
             self._orders.start(effect, self._scheduler.ledger.stage.side_inputs)
         elif isinstance(effect, Stop):
             self._orders.stop(effect)
+        elif isinstance(effect, Withdraw):
+            self._orders.withdraw(effect)
         elif isinstance(effect, Allow):
             if not self._may_be_superseded:
                 self._orders.allow(effect)

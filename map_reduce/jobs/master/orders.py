@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.master.context import OrderPost
-from map_reduce.jobs.scheduling.effects import Allow, Start, Stop
-from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Event
+from map_reduce.jobs.scheduling.effects import Allow, Start, Stop, Withdraw
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, AttemptWithdrawn, Event
 from map_reduce.messages import (
     AllowCalls,
     Answer,
@@ -91,6 +91,16 @@ class Orders:
         if not self._post.withdraw(node, attempt):
             order = StopAttempt(attempt, self._epoch)
             self._post.put(node, order, order, partial(_on_stop_answer, effect))
+
+    def withdraw(self, effect: Withdraw) -> None:
+        """Send an order to stop an attempt that has not begun with the next :meth:`flush`."""
+
+        def answered(answer: Answer | ClusterError) -> None:
+            if isinstance(answer, Done):  # if this is lost, heartbeats show that it is gone
+                self._on_event(AttemptWithdrawn(effect.attempt, effect.node))
+
+        order = StopAttempt(effect.attempt, self._epoch, if_waiting=True)
+        self._post.put(effect.node.address, order, order, answered)
 
     def allow(self, effect: Allow) -> None:
         """Send an allowance with the next :meth:`flush`, in place of one that still waits. The

@@ -33,6 +33,13 @@ class Stop(msgspec.Struct, frozen=True):
     attempt: AttemptId
 
 
+class Withdraw(msgspec.Struct, frozen=True):
+    """Stop an attempt only if it has not begun. If so, the answer is AttemptWithdrawn."""
+
+    node: Member
+    attempt: AttemptId
+
+
 class Allow(msgspec.Struct, frozen=True):
     """Change or renew an attempt's share of the limits for calls. If it is lost, it is repeated."""
 
@@ -63,4 +70,4 @@ class Finish(msgspec.Struct, frozen=True):
     ending: JobEnd
 
 
-SchedulerEffect = Start | Stop | Allow | Commit | Finish
+SchedulerEffect = Start | Stop | Withdraw | Allow | Commit | Finish

@@ -104,6 +104,13 @@ class AttemptRefused(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
+class AttemptWithdrawn(msgspec.Struct, frozen=True):
+    """The node has followed a Withdraw: the attempt has not begun, and never will."""
+
+    attempt: AttemptId
+    node: Member
+
+
 class Tick(msgspec.Struct, frozen=True):
     """Time has passed. Needed at least every quarter of ``node_silence_s_max``."""
 
@@ -121,6 +128,7 @@ Event = (
     | Committed
     | AttemptTaken
     | AttemptRefused
+    | AttemptWithdrawn
     | AttemptReport
     | AttemptsRunning
     | Tick

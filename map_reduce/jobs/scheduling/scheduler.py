@@ -20,7 +20,8 @@ The rules:
 2.  **Assign.** A node with a free slot gets a task at once: the least loaded node first, slow ones
     last. While there are plenty of tasks, each node that is not slow gets one more to wait in its
     queue, so that no worker waits for the network, or two for each slot if tasks end faster than an
-    order travels. Queued tasks that wait too long move to another node. Jobs do not know each
+    order travels. Queued tasks that wait too long move to another node; if nothing may start twice
+    (rule 8), only after their node has confirmed that they have not begun. Jobs do not know each
     other: each starts with its master's node if that has a free slot, otherwise with any node, and
     a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
     since each needs all of them.
@@ -78,10 +79,11 @@ from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling import job_failures
 from map_reduce.jobs.scheduling.commits import CommitBatcher
-from map_reduce.jobs.scheduling.effects import Finish, SchedulerEffect, Start, Stop
+from map_reduce.jobs.scheduling.effects import Finish, SchedulerEffect, Start, Stop, Withdraw
 from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
+    AttemptWithdrawn,
     Cancel,
     Committed,
     Event,
@@ -98,7 +100,7 @@ from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.recovery import adopt, restore
 from map_reduce.jobs.scheduling.retries import RetryPolicy
 from map_reduce.jobs.scheduling.running import RunningAttempts
-from map_reduce.jobs.scheduling.speculation import BackupPolicy, IdleNodes
+from map_reduce.jobs.scheduling.speculation import BackupPolicy, IdleNodes, choose_new_node
 from map_reduce.jobs.scheduling.stall_timeout import StallTimeout
 from map_reduce.jobs.scheduling.states import (
     JOB_TRANSITIONS,
@@ -281,6 +283,8 @@ class JobScheduler:
                 self._reclaim_outputs()
             case AttemptRefused():
                 self._on_refused(event)
+            case AttemptWithdrawn():
+                self._on_withdrawn(event)
             case RoomAgain():
                 self._on_room_again(event.node)
             case GivenBack():
@@ -473,12 +477,30 @@ class JobScheduler:
         idle = IdleNodes(free, self.nodes.slots_total)
         kind = MapTask if self.ledger.maps_missing else FinalTask
         for attempt, node in self.backups.to_move(self.attempts, kind, idle, self._now_s):
-            attempt.task.moves += attempt.behind_others_s > 0
-            attempt.task.withdrawn += 1
-            self._drop(attempt, stop=True, kind="")
-            attempt.task.step(TaskStep.ALL_ATTEMPTS_GONE)
-            self._start(attempt.task, node)
+            if self.backups.on:
+                self._move(attempt, node, stop=True)
+            elif attempt.taken:  # it may have just begun, and nothing must run twice
+                self._effects.append(Withdraw(attempt.node.member, attempt.id))
         for task, node in self.backups.wanted(self.attempts, kind, idle, self._now_s):
+            self._start(task, node)
+
+    def _on_withdrawn(self, event: AttemptWithdrawn) -> None:
+        attempt = self._running.find(event.attempt, event.node)
+        if attempt is not None:
+            free = self.nodes.with_room(readers_only=False, queueing=False)
+            node = None if self._queue is NO_TASKS else choose_new_node(attempt, free, self._now_s)
+            self._move(attempt, node, stop=False)
+
+    def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
+        """Give the task of an attempt that waits to another node, or back to the queue."""
+        task = attempt.task
+        task.moves += attempt.behind_others_s > 0
+        task.withdrawn += 1
+        self._drop(attempt, stop, kind="")
+        if node is None:
+            self._back_to_pending(task)
+        else:
+            task.step(TaskStep.ALL_ATTEMPTS_GONE)
             self._start(task, node)
 
     @property

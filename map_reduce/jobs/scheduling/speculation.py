@@ -147,12 +147,11 @@ class BackupPolicy:
     ) -> Iterator[tuple[Attempt, NodeState]]:
         """Yield attempts that wait for a slot while another node is idle, each with that node. As
         in :meth:`wanted`, one after another."""
-        free = [node for node in idle.nodes if node.taken_until_s <= now_s]
         for attempt in [other for other in attempts.values() if other.is_queued]:
             too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
             if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
                 continue
-            node = choose_backup_node(attempt, free)
+            node = choose_new_node(attempt, idle.nodes, now_s)
             if node is not None:
                 yield attempt, node
 
@@ -196,6 +195,11 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
     else:
         left_s = elapsed_s / 2
     return left_s if left_s > MARGIN * (expected_s + START_S) else 0.0
+
+
+def choose_new_node(attempt: Attempt, free: Iterable[NodeState], now_s: float) -> NodeState | None:
+    """The node with a free slot to which this waiting attempt should move, or None."""
+    return choose_backup_node(attempt, (node for node in free if node.taken_until_s <= now_s))
 
 
 def choose_backup_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState | None:

@@ -60,6 +60,11 @@ class SimulatedPool:
             del self._running[attempt]
         self._fill_slots()
 
+    def withdraw(self, attempt: AttemptId) -> bool:
+        waiting = self._waiting
+        self._waiting = [task for task in waiting if task.order.attempt != attempt]
+        return len(self._waiting) < len(waiting)
+
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
         """Do nothing: the node keeps the outputs."""
 

@@ -341,7 +341,7 @@ class WorkerProcess:
             self._must_clean_up = self._tracker.is_stopped = True
             signal.pthread_kill(self._main, CLEAN_UP_SIGNAL)
         elif isinstance(message, Preempt):
-            self._preempted = message.number
+            self._preempted = message.number if message.is_wanted else -1
         elif isinstance(message, Recall):
             given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:

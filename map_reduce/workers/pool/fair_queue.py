@@ -80,6 +80,8 @@ class FairQueue:
         self._now_s = now_s
         self._shares: dict[JobKey, JobShare] = {}
         self._absent: dict[JobKey, _Absence] = {}
+        # The time that small jobs have used, as if they were one; by whether they need GPUs
+        self._newcomers_s: dict[bool, float] = {}
         self._enforces_shares = False
         self._unfair_since_s = math.inf  # since when some job has more slots than it should
 
@@ -98,12 +100,10 @@ class FairQueue:
         return len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots)
 
     def rebalance(self) -> list[Assignment]:
-        """Divide the slots anew. Returns the tasks that are preempted from now on."""
+        """Divide the slots anew. Returns the tasks whose ``is_preempted`` has changed."""
         self._forget_idle()
         now_s, shares = self._now_s(), [*self._shares.values()]
-        divided = divide_slots(shares, self._slots, self._gpus, now_s)
-        for share, slots in zip(shares, divided, strict=True):
-            share.slots = slots
+        divide_slots(shares, self._slots, self._gpus, now_s)
         limit_lags(shares, now_s)
         self._enforces_shares = (
             self._count_blocked_slots(now_s) > 0
@@ -112,9 +112,10 @@ class FairQueue:
         )
         is_fair = all(len(share.running) <= share.slots for share in shares)
         self._unfair_since_s = math.inf if is_fair else min(self._unfair_since_s, now_s)
-        if now_s - self._unfair_since_s < PREEMPT_AFTER_S:
-            return []
-        return [task for share in shares for task in _preempt(share, now_s)]
+        changed = [task for share in shares for task in _spare(share)]
+        if now_s - self._unfair_since_s >= PREEMPT_AFTER_S:
+            changed += [task for share in shares for task in _preempt(share, now_s)]
+        return changed
 
     def put(self, task: Assignment) -> None:
         """Add a task that waits for a slot."""
@@ -198,14 +199,25 @@ class FairQueue:
         """Note that a task has left its slot."""
         share, now_s = self._shares[task.job], self._now_s()
         share.ended_s += now_s - share.running.pop(task)
-        if self._enforces_shares and share.ended_s >= NEXT_TASK_S:  # a tiny job keeps no slot
+        is_tiny = share.ended_s < NEXT_TASK_S
+        if self._enforces_shares and not (is_tiny or task.stopped):
             share.unreplaced.append(now_s)
         self._forget_idle()
 
-    def drop(self, unwanted: Callable[[Assignment], bool]) -> None:
-        """Drop some waiting tasks."""
+    def drop(self, unwanted: Callable[[Assignment], bool]) -> list[Assignment]:
+        """Drop some waiting tasks, and return them."""
+        dropped: list[Assignment] = []
         for share in self._shares.values():
+            dropped += filter(unwanted, share.waiting)
             share.waiting = deque(task for task in share.waiting if not unwanted(task))
+        self._forget_idle()
+        return dropped
+
+    def end_job(self, job_id: str) -> None:
+        """Expect no more tasks of a job."""
+        for job, share in self._shares.items():
+            if job.job_id == job_id:
+                share.unreplaced.clear()
         self._forget_idle()
 
     def _share_to_continue(
@@ -225,7 +237,7 @@ class FairQueue:
         other = self._next_share(now_s)
         if other is None or compete_for_gpus([share, other]):
             return share
-        unserved = [each for each in self._shares.values() if not (each.running or each.ended_s)]
+        unserved = [each for each in self._shares.values() if each.is_unserved]
         if any(now_s - each.since_s >= NEW_JOB_WAIT_S for each in unserved):
             return None
         return None if share.used_s(now_s) - other.used_s(now_s) > TIME_SLICE_S else share
@@ -259,9 +271,10 @@ class FairQueue:
 
     def _owed_extra_slots(self, now_s: float) -> list[JobShare]:
         """The jobs that may have an extra slot now, in the order of their turns."""
-        extra, owed = self.running - self._slots, self._owed()
-        if not owed or extra >= self._count_blocked_slots(now_s):
-            return []
+        extra, shares = self.running - self._slots, self._shares.values()
+        owed = self._owed() if extra < self._count_blocked_slots(now_s) else []
+        if any(share.long_tasks(now_s) for share in shares):  # also for a job without a first turn
+            owed += [share for share in shares if share.is_unserved and not share.slots]
         ready = [
             share
             for share in owed
@@ -287,15 +300,22 @@ class FairQueue:
         return share
 
     def _get_share(self, task: Assignment) -> JobShare:
-        job = task.job
-        if (share := self._shares.get(job)) is None:
-            now_s = self._now_s()
-            share = JobShare(job, task.order.priority, now_s, self._least_used_s(now_s))
-            absence = self._absent.pop(job, None)
-            if absence is not None and now_s - absence.since_s < RETURN_S_MAX:
-                share.was_preempted, share.slots = True, absence.slots
-                share.level_s += absence.lead_s
-            self._shares[job] = share
+        if task.job not in self._shares:
+            self._shares[task.job] = self._create_share(task.job, task.order.priority)
+        return self._shares[task.job]
+
+    def _create_share(self, job: JobKey, weight: float) -> JobShare:
+        now_s = self._now_s()
+        if not self._shares:
+            self._newcomers_s.clear()
+        share = JobShare(job, weight, now_s, self._least_used_s(now_s))
+        absence = self._absent.pop(job, None)
+        if absence is not None and now_s - absence.since_s < RETURN_S_MAX:
+            share.was_preempted, share.slots = True, absence.slots
+            share.level_s += absence.lead_s
+        else:
+            debt_s = self._newcomers_s.get(job.gpus > 0, 0.0) - share.level_s
+            share.set_first_turn([*self._shares.values()], debt_s)
         return share
 
     def _least_used_s(self, now_s: float) -> float:
@@ -306,7 +326,15 @@ class FairQueue:
         for share in [share for share in self._shares.values() if not share.count_tasks(now_s)]:
             if share.was_preempted:
                 self._note_absence(share, now_s)
+            elif self._enforces_shares and share.is_new(now_s):
+                self._charge_newcomers(share, now_s)
             del self._shares[share.job]
+
+    def _charge_newcomers(self, share: JobShare, now_s: float) -> None:
+        """Count the time of a job that has ended in its first turn against the next new ones."""
+        has_gpus = share.job.gpus > 0
+        before_s = max(self._newcomers_s.get(has_gpus, 0.0), self._least_used_s(now_s))
+        self._newcomers_s[has_gpus] = before_s + share.ended_s / share.weight
 
     def _note_absence(self, share: JobShare, now_s: float) -> None:
         self._absent = {
@@ -318,11 +346,21 @@ class FairQueue:
         self._absent[share.job] = _Absence(now_s, share.slots, lead_s)
 
 
+def _spare(share: JobShare) -> list[Assignment]:
+    """Let preempted tasks go on if their slots are no longer needed."""
+    if len(share.running) > share.slots:
+        return []
+    spared = [task for task in share.running if task.is_preempted]
+    for task in spared:
+        task.is_preempted = False
+    return spared
+
+
 def _preempt(share: JobShare, now_s: float) -> list[Assignment]:
     """Preempt the long tasks that a job has beyond its share, as far as they can be."""
     surplus = sum(not task.is_preempted for task in share.running) - share.slots
     able = [task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted]
     chosen = able[: max(0, surplus)]
     for task in chosen:
-        task.is_preempted = share.was_preempted = True
+        task.is_preempted, share.was_preempted, share.first_turn_s = True, True, 0.0
     return chosen

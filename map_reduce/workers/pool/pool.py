@@ -32,7 +32,7 @@ from functools import partial
 from pathlib import Path
 
 from map_reduce.errors import Refused
-from map_reduce.messages.work import Outcome, Rest, Running, WrittenLine
+from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
 from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import CgroupMemory, has_memory_for, read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
@@ -123,9 +123,9 @@ class ProcessWorkerPool:
         with self._lock:
             try:
                 while not self._closed:
-                    preempted = queue.rebalance()
+                    changed = queue.rebalance()
                     for slot in self._tasks.slots:
-                        if slot.task in preempted and not slot.closing:
+                        if slot.task in changed and not slot.closing:
                             slot.wake()
                     while (task := queue.take(fits=fits)) is not None:
                         self._occupy_slot(self._tasks, task)
@@ -218,7 +218,15 @@ class ProcessWorkerPool:
                     if not slot.closing and slot.task is not None:
                         slot.wake()
             if not further:
+                self._tasks.queue.end_job(job_id)
                 self._idle.end_job(job_id)
+
+    def withdraw(self, attempt: AttemptId) -> bool:
+        """Stop an attempt if it still waits in the queue. Returns whether it was stopped."""
+        with self._lock:
+            dropped = self._tasks.queue.drop(lambda task: task.order.attempt == attempt)
+            self._unreported.difference_update(dropped)
+        return bool(dropped)
 
     def running(self) -> tuple[Running, ...]:
         """The tasks' attempts in slots, with their last reported progress."""

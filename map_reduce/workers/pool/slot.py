@@ -306,12 +306,12 @@ class Slot:
         deadline_s = began_s + task.order.timeout_s
         if not worker.recalling:
             self._send_ahead(task)
-        knows_of_preemption = False
+        is_preempted = False  # as far as the process knows
         while True:
             self._send_allowance(task)
-            if task.is_preempted and not knows_of_preemption:
-                worker.send(Preempt(task.number))
-                knows_of_preemption = True
+            if task.is_preempted != is_preempted:
+                is_preempted = not is_preempted
+                worker.send(Preempt(task.number, is_preempted))
             until_s = _deadline_s(worker, task, deadline_s)
             if self._sent_ahead is not None and not worker.recalling:
                 until_s = min(until_s, began_s + SLOW_ATTEMPT_S)

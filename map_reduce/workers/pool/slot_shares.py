@@ -2,7 +2,8 @@
 
 Slots are divided by the jobs' weights, and rounded as the seats of a parliament are (Sainte-Laguë).
 No job gets more than it has tasks, workers or GPUs for. If a job's part rounds to nothing, jobs
-take turns, so that their time in slots follows their weights. A new job has the first turn.
+take turns, so that their time in slots follows their weights. A new job has the first turn, unless
+a stream of small jobs has just had it.
 """
 
 from __future__ import annotations
@@ -20,11 +21,14 @@ from map_reduce.workers.interface import Assignment, JobKey
 LONG_TASK_S = 1.0
 """Other jobs do not wait for the end of a task that has run for this long."""
 
-NEW_JOB_S = 1.0
-"""A job is new until its tasks have run for this long."""
+FIRST_TURN_S_MIN = 1.0
+"""The first turn of a job with a low weight is not shorter than this."""
 
 NEXT_TASK_S = 0.25
 """For this long after a task's end, its master is expected to send another."""
+
+NEXT_GPU_TASK_S = 10.0
+"""The same for a job with GPUs. It keeps them from one stage to the next, with its model."""
 
 TURN_S = 5.0
 """A job without a slot gets one when others have used this much more time, divided by weights."""
@@ -46,20 +50,42 @@ class JobShare(msgspec.Struct, eq=False):
     ahead: set[Assignment] = msgspec.field(default_factory=set)  # neither waiting nor running
     unreplaced: deque[float] = msgspec.field(default_factory=deque)  # when tasks have ended
     slots: int = 0  # how many it should have
+    keeps_gpus: bool = False  # it has no slot, but no other job has had GPUs since it had one
+    first_turn_s: float = 0.0
     was_preempted: bool = False
 
     @property
     def slots_missing(self) -> int:
         return max(0, self.slots - len(self.running))
 
+    @property
+    def is_unserved(self) -> bool:
+        """Whether its first task still waits."""
+        return bool(self.waiting) and not (self.running or self.ended_s or self.was_preempted)
+
+    def set_first_turn(self, others: Sequence[JobShare], debt_s: float) -> None:
+        """Give a job that has just come its first turn, which is shorter beside higher weights.
+
+        Args:
+            debt_s: how far the new jobs before it have got ahead. It starts there, and has no first
+                turn if that is a turn or more. Otherwise small jobs could starve a long one.
+        """
+        turn_s = _turns_s([self, *others])[0]
+        self.level_s += min(max(0.0, debt_s), 2 * turn_s)
+        if debt_s < turn_s:
+            weight_max = max(share.weight for share in (self, *others))
+            self.first_turn_s = max(FIRST_TURN_S_MIN, turn_s * self.weight / weight_max)
+
     def count_tasks(self, now_s: float) -> int:
         """How many tasks it has here, with those that are expected in place of ended ones."""
-        while self.unreplaced and now_s - self.unreplaced[0] > NEXT_TASK_S:
+        wait_s = NEXT_GPU_TASK_S if self.job.gpus else NEXT_TASK_S
+        while self.unreplaced and now_s - self.unreplaced[0] > wait_s:
             self.unreplaced.popleft()
         return len(self.waiting) + len(self.running) + len(self.ahead) + len(self.unreplaced)
 
     def is_new(self, now_s: float) -> bool:
-        return not self.was_preempted and self.run_s(now_s) < NEW_JOB_S
+        """Whether it is in its first turn."""
+        return self.run_s(now_s) < self.first_turn_s
 
     def run_s(self, now_s: float) -> float:
         """How long its tasks have run."""
@@ -86,7 +112,7 @@ class _Precedence(IntEnum):
     WEIGHT = 2
 
 
-_Claim = tuple[_Precedence, float, bool, float]
+_Claim = tuple[_Precedence, float, float, float]
 """A job's claim to one more slot. The lowest one wins."""
 
 
@@ -109,8 +135,8 @@ def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
         share.level_s += max(0.0, next_s - 2 * turn_s - share.used_s(now_s))
 
 
-def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: float) -> list[int]:
-    """Return how many slots each job should have. Among equal claims, the previous division holds,
+def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: float) -> None:
+    """Set how many slots each job should have. Among equal claims, the previous division holds,
     and then the order of the jobs."""
     used_s = [share.used_s(now_s) for share in shares]
     most_s = max(used_s, default=0.0)
@@ -119,10 +145,13 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
 
     def claim(index: int) -> tuple[_Claim, int]:
         share, count = shares[index], given[index]
-        is_change = count >= share.slots
+        is_change = count >= max(share.slots, share.keeps_gpus)
         if not count:
             if share.is_new(now_s):
-                return (_Precedence.NEW, share.run_s(now_s), is_change, 0.0), index
+                # Those that have hardly begun come first, in order; of the others, the latest.
+                run_s = min(share.run_s(now_s), FIRST_TURN_S_MIN)
+                age_s = now_s - share.since_s if run_s == FIRST_TURN_S_MIN else 0.0
+                return (_Precedence.NEW, run_s, age_s, is_change), index
             if (due_s := used_s[index] + turns_s[index] * is_change) < most_s:
                 return (_Precedence.BEHIND, due_s, is_change, 0.0), index
         return (_Precedence.WEIGHT, share.quotient(count), is_change, used_s[index]), index
@@ -136,4 +165,9 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
             given[index] += 1
             slots, gpus = slots - 1, gpus - share.job.gpus
             heapq.heappush(claims, claim(index))
-    return given
+    are_gpus_given = any(
+        share.job.gpus and count for share, count in zip(shares, given, strict=True)
+    )
+    for share, count in zip(shares, given, strict=True):
+        had_gpus = share.keeps_gpus or bool(share.job.gpus and share.slots)
+        share.slots, share.keeps_gpus = count, had_gpus and not are_gpus_given
