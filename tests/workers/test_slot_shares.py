@@ -51,6 +51,7 @@ class Node:
             del self.ends_s[task]
             self.queue.end(task)
         self.queue.end_job(job)
+        self._start(None)
 
     def run(self, seconds):
         """Returns how many tasks each job runs afterwards."""
@@ -190,11 +191,13 @@ def test_a_job_without_gpus_does_not_end_the_turn_of_one_with_them():
     node = busy_node(slots=1, gpus=1, has_memory=False, gpus_per_worker=1)
     node.add("new", gpus_per_worker=1)
     node.run(20)
+    node.slot_s.clear()
     for _ in range(5):
         node.add("small", tasks=1)
         assert node.run(2) == {"small": 1}
         node.remove("small")
         assert node.run(20) == {"new": 1}
+    assert not node.slot_s["long"]
 
 
 def test_a_task_goes_on_if_its_slot_is_no_longer_needed():

@@ -23,9 +23,9 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
 
 from map_reduce.workers.interface import Assignment, JobKey
+from map_reduce.workers.pool.share_history import ShareHistory
 from map_reduce.workers.pool.slot_shares import (
     NEXT_TASK_S,
     JobShare,
@@ -44,17 +44,6 @@ then, its master may still move its task to a node with room."""
 
 PREEMPT_AFTER_S = 1.0
 """How long jobs can have more than their shares. A small job beside them has ended by then."""
-
-RETURN_S_MAX = 60.0
-"""A job that was preempted and has no task left here is not new if it returns within this time."""
-
-
-class _Absence(NamedTuple):
-    """What is remembered of a job that was preempted, while it has no task on the node."""
-
-    since_s: float
-    slots: int
-    lead_s: float  # how much more time it had used than the job that had used least
 
 
 class FairQueue:
@@ -79,9 +68,7 @@ class FairQueue:
         self._gpus = gpus
         self._now_s = now_s
         self._shares: dict[JobKey, JobShare] = {}
-        self._absent: dict[JobKey, _Absence] = {}
-        # The time that small jobs have used, as if they were one; by whether they need GPUs
-        self._newcomers_s: dict[bool, float] = {}
+        self._history = ShareHistory()
         self._enforces_shares = False
         self._unfair_since_s = math.inf  # since when some job has more slots than it should
 
@@ -131,15 +118,17 @@ class FairQueue:
             kept = sum(other.slots_missing for other in self._shares.values())
             if is_slow and self.running + kept >= self._slots:
                 return False
-        return not job.gpus or job.gpus <= self._count_free_gpus(share)
+        return not job.gpus or self._has_gpus_for(job)
 
-    def _count_free_gpus(self, taker: JobShare | None) -> int:
-        """How many GPUs no task has. Those kept for a job's share are free only for such a job."""
-        shares = self._shares.values()
-        taken = sum(share.job.gpus * len(share.running) for share in shares)
-        if self._enforces_shares and not (taker is not None and self._is_short(taker)):
-            taken += sum(share.job.gpus * share.slots_missing for share in shares)
-        return self._gpus - taken
+    def _has_gpus_for(self, job: JobKey) -> bool:
+        """Whether GPUs are free. Among several jobs, they go only where the division says."""
+        share = self._shares.get(job)
+        holders = [other for other in self._shares.values() if other.job.gpus]
+        is_alone = all(other is share for other in holders)
+        if not (is_alone or (share is not None and self._is_short(share))):
+            return False
+        taken = sum(other.job.gpus * len(other.running) for other in holders)
+        return taken + job.gpus <= self._gpus
 
     def begin(self, task: Assignment) -> None:
         """Note that a task gets a slot without having waited, or after it was taken ahead."""
@@ -235,7 +224,7 @@ class FairQueue:
         if self._enforces_shares and any(other.slots_missing for other in self._shares.values()):
             return None
         other = self._next_share(now_s)
-        if other is None or compete_for_gpus([share, other]):
+        if other is None:
             return share
         unserved = [each for each in self._shares.values() if each.is_unserved]
         if any(now_s - each.since_s >= NEW_JOB_WAIT_S for each in unserved):
@@ -300,50 +289,18 @@ class FairQueue:
         return share
 
     def _get_share(self, task: Assignment) -> JobShare:
-        if task.job not in self._shares:
-            self._shares[task.job] = self._create_share(task.job, task.order.priority)
-        return self._shares[task.job]
-
-    def _create_share(self, job: JobKey, weight: float) -> JobShare:
-        now_s = self._now_s()
-        if not self._shares:
-            self._newcomers_s.clear()
-        share = JobShare(job, weight, now_s, self._least_used_s(now_s))
-        absence = self._absent.pop(job, None)
-        if absence is not None and now_s - absence.since_s < RETURN_S_MAX:
-            share.was_preempted, share.slots = True, absence.slots
-            share.level_s += absence.lead_s
-        else:
-            debt_s = self._newcomers_s.get(job.gpus > 0, 0.0) - share.level_s
-            share.set_first_turn([*self._shares.values()], debt_s)
-        return share
-
-    def _least_used_s(self, now_s: float) -> float:
-        return min((share.used_s(now_s) for share in self._shares.values()), default=0.0)
+        job, shares = task.job, self._shares
+        if job not in shares:
+            weight, present = task.order.priority, [*shares.values()]
+            shares[job] = self._history.create_share(job, weight, present, self._now_s())
+        return shares[job]
 
     def _forget_idle(self) -> None:
-        now_s = self._now_s()
-        for share in [share for share in self._shares.values() if not share.count_tasks(now_s)]:
-            if share.was_preempted:
-                self._note_absence(share, now_s)
-            elif self._enforces_shares and share.is_new(now_s):
-                self._charge_newcomers(share, now_s)
-            del self._shares[share.job]
-
-    def _charge_newcomers(self, share: JobShare, now_s: float) -> None:
-        """Count the time of a job that has ended in its first turn against the next new ones."""
-        has_gpus = share.job.gpus > 0
-        before_s = max(self._newcomers_s.get(has_gpus, 0.0), self._least_used_s(now_s))
-        self._newcomers_s[has_gpus] = before_s + share.ended_s / share.weight
-
-    def _note_absence(self, share: JobShare, now_s: float) -> None:
-        self._absent = {
-            job: absence
-            for job, absence in self._absent.items()
-            if now_s - absence.since_s < RETURN_S_MAX
-        }
-        lead_s = share.used_s(now_s) - self._least_used_s(now_s)
-        self._absent[share.job] = _Absence(now_s, share.slots, lead_s)
+        now_s, shares = self._now_s(), self._shares
+        for share in [share for share in shares.values() if not share.count_tasks(now_s)]:
+            if self._enforces_shares:
+                self._history.note_departure(share, [*shares.values()], now_s)
+            del shares[share.job]
 
 
 def _spare(share: JobShare) -> list[Assignment]:

@@ -116,6 +116,11 @@ _Claim = tuple[_Precedence, float, float, float]
 """A job's claim to one more slot. The lowest one wins."""
 
 
+def least_used_s(shares: Sequence[JobShare], now_s: float) -> float:
+    """The time of the job that has used least."""
+    return min((share.used_s(now_s) for share in shares), default=0.0)
+
+
 def compete_for_gpus(shares: Sequence[JobShare]) -> bool:
     """Whether several of the jobs need GPUs."""
     return sum(share.job.gpus > 0 for share in shares) > 1
