@@ -24,7 +24,9 @@ def line(phase="map", epoch=1, waiting_for=()):
 def test_the_latest_masters_answer_wins():
     lines = [("old:1", line("map", 1)), ("new:1", line("reduce", 2)), ("w:1", line("watched", 2))]
     for order in (lines, lines[::-1]):
-        assert merge_job_lines(order) == [JobInfo("job", "words", "reduce", "new:1", 2)]
+        assert merge_job_lines(order) == [
+            JobInfo("job", "words", "reduce", "new:1", 2, fraction=0.0)
+        ]
 
 
 def test_without_a_master_watchers_report_the_missing_nodes():

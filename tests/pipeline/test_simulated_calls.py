@@ -134,7 +134,7 @@ def test_a_master_that_is_cut_off_with_its_attempt_stops_calling(server, runs, m
         monkeypatch.setattr(CallShares, "_expiry_s", lambda self, sent_s, now_s: now_s)
     monkeypatch.setattr(calls, "CALL_MS", (600, 600))
     cuts = (JobFault(1_000_000, "cut", (0, other), 12_000_000, stage=1) for other in range(1, 5))
-    plan = replace(calm_plan(monkeypatch, *cuts), submitted=True)
+    plan = replace(calm_plan(monkeypatch, *cuts), submitted=True, heavy=False)  # long attempts
     verdict, problem = simulate(server, runs, plan, LIMITS[0])
     assert verdict.takeovers
     assert problem is None if waits else problem.endswith("calls in flight")

@@ -85,7 +85,7 @@ def _use_database(action: Callable[[Connection], None]) -> None:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):  # SQLite would let everybody read it
             os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
-        with contextlib.closing(sqlite3.connect(path, LOCK_WAIT_S)) as database, database:
+        with contextlib.closing(sqlite3.connect(path, timeout=LOCK_WAIT_S)) as database, database:
             database.execute("PRAGMA synchronous = OFF")
             database.execute("CREATE TABLE IF NOT EXISTS memo (key BLOB UNIQUE, value BLOB)")
             action(database)
