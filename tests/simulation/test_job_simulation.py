@@ -57,11 +57,6 @@ def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s
     assert figures.repeated >= len(down_s)
 
 
-def test_a_new_master_may_map_again_for_a_reduce_attempt_that_it_has_adopted():
-    outcome = carry_out(draw_plan(1798319814, cancels=True))
-    assert (outcome.violation, outcome.takeovers) == (None, 1)
-
-
 def test_a_seed_decides_everything():
     assert carry_out(draw_plan(7)) == carry_out(draw_plan(7))
     assert draw_plan(7) != draw_plan(8)

@@ -10,7 +10,7 @@ J2  The result is right: it has each piece of map output once, in the order of t
 J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
     time for each stage.
 J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
-    their output or attempt was lost with its node or, once for each master, for reduce attempts
+    their output or attempt was lost with its node or, once in the whole job, for reduce attempts
     that cannot use sums. (Cancelling stops attempts, even if the master dies before it has written
     that down.)
 J5  All nodes learn that the job has ended.
@@ -279,10 +279,7 @@ class JobRun:
 
     def _check_repeated_work(self) -> str | None:
         dead = {node.number for node in self.nodes if not node.up}
-        # A reduce attempt that rejects its sources can report to any later master.
-        rejected = [run.attempt.epoch for run in self.cluster.runs if run.rejected_sources]
-        epochs = {run.attempt.epoch for run in self.cluster.runs}
-        useless = sum(epoch >= min(rejected) for epoch in epochs) if rejected else 0
+        useless = len({run.attempt.epoch for run in self.cluster.runs if run.rejected_sources})
         runs: dict[tuple[int, int, int], list[SimulatedAttempt]] = {}
         for run in self.cluster.runs:
             for record in run.records:
