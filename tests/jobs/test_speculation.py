@@ -307,6 +307,22 @@ def test_without_backups_a_task_moves_only_if_its_node_says_that_it_has_not_begu
     assert cluster.ending.figures.repeated == 0
 
 
+def test_a_withdrawn_reduce_task_waits_for_a_map_output_that_was_lost_meanwhile():
+    cluster = cluster_of(job(*map(items, range(4))), backups=False)
+    cluster.join(A, B, slots=1)
+    cluster.settle(phase="reduce")
+    cluster.take_all()
+    waiting = next(attempt for at, attempt in cluster.running() if at == A)
+    cluster.crash(B)
+    cluster.join(C, slots=8)
+    assert cluster.scheduler.ledger.maps_missing
+    del cluster.nodes[A].running[waiting]
+    effects = cluster.feed(AttemptWithdrawn(waiting, A))
+    assert not [effect for effect in effects if effect.attempt.phase == "reduce"]
+    cluster.settle()
+    cluster.check_result()
+
+
 def test_a_task_that_waits_for_a_slot_moves_to_an_idle_node():
     cluster, waiting = queue_beside_an_idle_node(backups=True)
     assert [(stop.node, stop.attempt) for stop in cluster.stops] == [(A, waiting)]

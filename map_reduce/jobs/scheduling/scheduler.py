@@ -486,10 +486,12 @@ class JobScheduler:
 
     def _on_withdrawn(self, event: AttemptWithdrawn) -> None:
         attempt = self._running.find(event.attempt, event.node)
-        if attempt is not None:
-            free = self.nodes.with_room(readers_only=False, queueing=False)
-            node = None if self._queue is NO_TASKS else choose_new_node(attempt, free, self._now_s)
-            self._move(attempt, node, stop=False)
+        if attempt is None:
+            return
+        # A reduce task has to wait if a map output was lost since the withdrawal was sent.
+        can_start = isinstance(attempt.task, MapTask) or self._queue is self.final_queue
+        free = self.nodes.with_room(readers_only=False, queueing=False) if can_start else []
+        self._move(attempt, choose_new_node(attempt, free, self._now_s), stop=False)
 
     def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
         """Give the task of an attempt that waits to another node, or back to the queue."""
