@@ -18,7 +18,7 @@ import map_reduce
 from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
-VERSIONS = ["0_1_0", "0_2_0"]
+VERSIONS = ["0_1_0", "0_2_0", "0_3_0"]
 MODULES = [
     "map_reduce",
     "map_reduce.client.server_interface",
@@ -41,11 +41,15 @@ FUNCTIONS = ["map_reduce.counters.counting", "map_reduce.client.server_interface
 """Public functions in modules that are not public as a whole, or that only import them."""
 
 RETURNED_CLASSES = [
+    "map_reduce.client.cluster.findings.Finding",
+    "map_reduce.client.cluster.health.ClusterHealth",
     "map_reduce.client.explain.JobReport",
     "map_reduce.client.history.JobRecord",
     "map_reduce.client.history.LogLine",
     "map_reduce.client.inputs.Dataset",
     "map_reduce.client.progress.JobProgress",
+    "map_reduce.client.progress.StageInfo",
+    "map_reduce.client.results.bad_records.BadRecords",
     "map_reduce.mrjob.runner.MRJobRunner",
 ]
 """Classes whose objects users get but never create: only their attributes are public."""
