@@ -54,7 +54,7 @@ NAME_CHARACTERS_MAX = 100
 
 
 STRAY_QUOTES = "parts of CSV files with stray quotes"
-"""The counter by which readers of CSV make the client warn."""
+"""The counter of the places at which readers of CSV warn."""
 
 
 _counts: AttemptLocal[dict[str, int]] = AttemptLocal(

@@ -36,6 +36,8 @@
         ├── BlockMissingError          no live node holds a copy of a block
         └── BlockCorruptError          bytes that do not match their digest
 
+    MapReduceWarning               the run goes on, but its answer may not be the one that you meant
+
 Inner code raises exactly one of these, and the client passes it on. An exception of user code gets
 a class that inherits from both types, so that ``except MapError`` and ``except ZeroDivisionError``
 both catch it (see :func:`with_type_of`).
@@ -207,6 +209,10 @@ class BlockMissingError(ClusterError):
 
 class BlockCorruptError(ClusterError):
     """A block's bytes do not match its digest."""
+
+
+class MapReduceWarning(UserWarning):
+    """Something was left out, or is most probably not meant. The text says what to write."""
 
 
 def is_missing_package(error: InputError) -> bool:

@@ -23,13 +23,12 @@ from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.fetch import fetch_result
 from map_reduce.client.results.reader import ResultReader
 from map_reduce.client.submission import SubmittedJob
-from map_reduce.client.user_warnings import warn
-from map_reduce.counters import STRAY_QUOTES
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus
 from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.user_warnings import WarningLog
 
 if TYPE_CHECKING:
     from map_reduce.client import explain, interrupts, notebook
@@ -103,7 +102,7 @@ class JobControl(StoredInput):
         self._results: Any = None  # set by the subclass when it has fetched them
         self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
         self._has_shown_report = False
-        self._has_warned = False
+        self._warnings = WarningLog(raises=True)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} {self.id}>"
@@ -328,13 +327,8 @@ class JobControl(StoredInput):
         if status.failure is not None:
             self._finish()
             raise to_exception(status.failure)
-        if not self._has_warned and STRAY_QUOTES in dict(status.tally.counters):
-            self._has_warned = True
-            warn(
-                f"job {self.id} may have lost rows of CSV: stray quotes seem to join several rows "
-                "into one cell. The job's output names the lines. If quotes are text in these "
-                "files, pass Csv(…, quotes=False) or --no-quotes"
-            )
+        for subject, text in status.tally.warnings:
+            self._warnings.add(subject, text)
         return status
 
     def _check_not_released(self) -> None:

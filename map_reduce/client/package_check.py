@@ -13,13 +13,13 @@ from map_reduce.client.cluster.packages import (
     describe_versions,
     list_nodes,
 )
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import ConfigError
 from map_reduce.fingerprints.packages import find_paths, find_versions
 from map_reduce.messages import FileStamp, GetPackages, NodePackages
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 from map_reduce.util.environment import import_path
+from map_reduce.util.user_warnings import warn
 
 AGREEMENT_VALID_S = 10.0
 """How long the same nodes are not asked again for packages that were the same everywhere."""

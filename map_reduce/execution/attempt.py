@@ -86,6 +86,7 @@ from map_reduce.messages.work import (
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.record_clock import using_clock_pause
 from map_reduce.util.running_task import running
+from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
@@ -135,6 +136,7 @@ def run_attempt(
         with (
             _rare_garbage_collection(),
             counting() as counters,
+            logged_warnings(raises=False),
             providing_origins(tracker.tell_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local.split, tracker)),
@@ -467,7 +469,8 @@ class _Attempt:
 
     def _tally(self) -> Tally:
         counters = tuple(sorted(self._counters.items()))
-        return Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
+        tally = Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
+        return replace(tally, warnings=warnings_so_far())
 
     def _counts(
         self, records_in: int, bytes_in: int, records_out: int, bytes_out: int, spilled_bytes: int

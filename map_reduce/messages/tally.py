@@ -79,7 +79,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have left
     out something that might not fail another time, such as after a lost connection.
     ``bad_blocks`` have all that was left out, in order (``pickling/skipped_records.py``). If a job
-    ends with many of these, ``bad_list`` is a block with their list instead.
+    ends with many of these, ``bad_list`` is a block with their list instead. ``warnings``
+    are (subject, text), for the script (``util/user_warnings.py``).
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -90,3 +91,4 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     uncertain: int = 0
     bad_blocks: tuple[BlockRef, ...] = ()
     bad_list: BlockRef | None = None
+    warnings: tuple[tuple[str, str], ...] = ()

@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from map_reduce.client.inputs.file_listing import local_path
 from map_reduce.client.inputs.globbing import expand_pattern, unique_files
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import is_compressed
 from map_reduce.mrjob.filesystem import Filesystem
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
+from map_reduce.util.user_warnings import warn
 
 PACKED_NOTHING_BYTES_MAX = 320
 """An empty file that is packed has no more bytes than this, with its name in the header."""

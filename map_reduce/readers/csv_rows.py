@@ -12,7 +12,6 @@ from __future__ import annotations
 import csv
 import re
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -46,6 +45,7 @@ from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record, re
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.windows_text import WINDOWS, guess_encoding
 from map_reduce.util.column_names import AnySpellingRow
+from map_reduce.util.user_warnings import warn
 
 ROW_LINES_MAX = 1 << 20
 
@@ -401,20 +401,12 @@ class CsvReader:
 
 
 def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
-    """Warn in this process. In a job, the counter makes the client warn, too.
-
-    Raises:
-        InputUnreadableError: the user's filter turns warnings into errors.
-    """
     counter(STRAY_QUOTES).add()
-    try:
-        warnings.warn(
-            f"quotes make one row of lines {first_line + 1} to {last_line + 1} of {path}, "
-            f"which look like rows of their own. {NO_QUOTES_ADVICE}",
-            stacklevel=1,
-        )
-    except UserWarning as warning:
-        raise InputUnreadableError(str(warning)) from None
+    warn(
+        f"rows of CSV may be lost: stray quotes make one row of lines {first_line + 1} to "
+        f"{last_line + 1} of {path}, which look like rows of their own. {NO_QUOTES_ADVICE}",
+        subject="stray quotes",
+    )
 
 
 @lru_cache(maxsize=16)

@@ -36,7 +36,6 @@ from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.file_listing import encode_storage_options, list_files
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.client.inputs.notices import KINDS_WITH_PARTS
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
@@ -47,6 +46,7 @@ from map_reduce.maps import Fields
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
 from map_reduce.session.cluster import Session
+from map_reduce.util.user_warnings import warn
 
 
 def list_inputs(data: Any) -> Sequence[Any]:

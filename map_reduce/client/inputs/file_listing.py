@@ -20,7 +20,6 @@ from map_reduce.client.inputs.globbing import (
     warn_of_links,
 )
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import (
     ConfigError,
     InputError,
@@ -31,6 +30,7 @@ from map_reduce.errors import (
 from map_reduce.messages import FileText, Storage, TextFormat, UnreadFile
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
+from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     import glob

@@ -15,13 +15,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import (
     InputMissingError,
     shortened,
 )
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import redact_argument
+from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     import glob

@@ -19,11 +19,11 @@ from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.file_listing import stat_file
 from map_reduce.client.inputs.file_splits import TextBlock
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import InputError, shortened
 from map_reduce.messages import FileText
 from map_reduce.readers import line_endings
 from map_reduce.readers.storage import local
+from map_reduce.util.user_warnings import warn
 
 FILES_MAX = 3
 INSPECTED_BYTES = 1 << 14

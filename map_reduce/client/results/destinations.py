@@ -11,11 +11,11 @@ from map_reduce.client.inputs.file_listing import encode_storage_options, local_
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import Destination
-from map_reduce.client.user_warnings import warn
 from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_address, is_address
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import redact_address
+from map_reduce.util.user_warnings import warn
 from map_reduce.writers.formats import split_format
 
 if TYPE_CHECKING:

@@ -42,6 +42,7 @@ from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally
 from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.stamps import is_unchanged
+from map_reduce.util.user_warnings import join_warnings
 
 PIECE_S = 4.0
 
@@ -224,5 +225,9 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
     skipped = sum(tally.records_skipped for tally in tallies)
     uncertain = int(any(tally.uncertain for tally in tallies))
     return Tally(
-        tuple(sorted(counters.items())), skipped, skipped=tuple(listed), uncertain=uncertain
+        tuple(sorted(counters.items())),
+        skipped,
+        skipped=tuple(listed),
+        uncertain=uncertain,
+        warnings=join_warnings(*(tally.warnings for tally in tallies)),
     )

@@ -51,6 +51,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         total.skipped[len(earlier.skipped) :],
         uncertain=total.uncertain - earlier.uncertain,
         bad_blocks=total.bad_blocks[len(earlier.bad_blocks) :],
+        warnings=total.warnings[len(earlier.warnings) :],
     )
 
 

@@ -19,6 +19,7 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
+from map_reduce.util.user_warnings import Warnings, join_warnings
 
 TaskPosition = tuple[int, int]
 """A task within its phase. For a map task: its split and its first input record there."""
@@ -46,6 +47,7 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self._uncertain = 0
+        self._warnings: Warnings = ()
         self._names: dict[str, str] = {}  # so that each name is in memory only once
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
@@ -74,16 +76,18 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self._uncertain += tally.uncertain
+        if tally.warnings:  # they stay true if the output is lost
+            self._warnings = join_warnings(self._warnings, tally.warnings)
         if tally.bad_blocks:
             self._bad_blocks[phase, task] = tally.bad_blocks
         if kept := tally.skipped[: self._room]:
             self._kept[phase, task] = kept
             self._room -= len(kept)
-        return replace(tally, counters=tuple(counters), skipped=(), stacks=())
+        return replace(tally, counters=tuple(counters), skipped=(), stacks=(), warnings=())
 
     def whole(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
-        return replace(tally, skipped=self._kept.get((phase, task), ()))
+        return replace(tally, skipped=self._kept.get((phase, task), ()), warnings=self._warnings)
 
     def take_back(self, phase: str, task: TaskPosition, tally: Tally) -> None:
         """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
@@ -114,7 +118,7 @@ class JobTally:
         counters = tuple(sorted(self.counters.items()))
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
         left_out = self.records_skipped, self.keys_skipped, tuple(kept)
-        return Tally(counters, *left_out, tuple(stacks), self._uncertain)
+        return Tally(counters, *left_out, tuple(stacks), self._uncertain, warnings=self._warnings)
 
     def final(self) -> Tally:
         """The sums with the blocks of all bad records, which can be too many for a message."""

@@ -1,0 +1,116 @@
+"""The one way to warn of something that concerns the answer of a run.
+
+:func:`warn` can be called anywhere, and the warning always ends up in the script, as a
+:class:`MapReduceWarning` at the user's line, and in the job's record::
+
+    script, while it submits ──▶ raised at once ──▶ JobSpec.warnings ─┐
+    worker, in an attempt ─────▶ Tally.warnings ──────────────────────┴─▶ the job's tally
+                                                                            │
+                 script, when it gets results: raises those that are new ◀──┘
+
+A run has one warning for each *subject*. So a thousand tasks that see the same thing in a thousand
+files cause one warning, with the text of the first.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from itertools import islice
+
+from map_reduce.errors import MapReduceWarning, shortened
+from map_reduce.util.environment import PACKAGE_FOLDER
+
+WARNINGS_MAX = 20
+"""Most warnings that a message or a job's record holds."""
+
+CHARACTERS_MAX = 1000
+
+Warnings = tuple[tuple[str, str], ...]
+"""The subject and the text of each warning, in the order in which they arose."""
+
+
+class WarningLog:
+    """The warnings of one run, or of one attempt."""
+
+    def __init__(self, *, raises: bool) -> None:
+        self._raises = raises
+        self._texts: dict[str, str] = {}
+
+    def add(self, subject: str, text: str) -> None:
+        if subject not in self._texts:
+            self._texts[subject] = text
+            if self._raises:
+                raise_warning(text)
+
+    def as_tuple(self) -> Warnings:
+        """Return the warnings, short enough for a message."""
+        return join_warnings(
+            (shortened(subject, CHARACTERS_MAX), shortened(text, CHARACTERS_MAX))
+            for subject, text in self._texts.items()
+        )
+
+
+_log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=None)
+
+
+def warn(text: str, *, subject: str = "") -> None:
+    """Tell the user what was seen, and what to write.
+
+    Args:
+        subject: the same for all warnings that say the same, such as "stray quotes". The default is
+            the text.
+
+    Raises:
+        MapReduceWarning: in the script, if the user's filter turns warnings into errors.
+    """
+    log = _log.get()
+    if log is None:
+        raise_warning(text)
+    else:
+        log.add(subject or text, text)
+
+
+@contextmanager
+def logged_warnings(*, raises: bool) -> Iterator[WarningLog]:
+    """Collect the warnings of this thread. If ``raises``, each subject is also raised, once."""
+    log = WarningLog(raises=raises)
+    token = _log.set(log)
+    try:
+        yield log
+    finally:
+        _log.reset(token)
+
+
+def no_warnings() -> AbstractContextManager[WarningLog]:
+    """Leave out the warnings of this thread, for work that is repeated later."""
+    return logged_warnings(raises=False)
+
+
+def warnings_so_far() -> Warnings:
+    """Return what the innermost :func:`logged_warnings` has collected."""
+    log = _log.get()
+    return () if log is None else log.as_tuple()
+
+
+def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
+    """Return the first warning of each subject."""
+    texts: dict[str, str] = {}
+    for group in groups:
+        for subject, text in group:
+            texts.setdefault(subject, text)
+    return tuple(islice(texts.items(), WARNINGS_MAX))
+
+
+def raise_warning(text: str) -> None:
+    """Warn at the line of the user's code that called the library."""
+    depth, frame = 1, sys._getframe()
+    while frame.f_back is not None and (
+        frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
+        or frame.f_globals.get("__name__") == "contextlib"
+    ):
+        depth, frame = depth + 1, frame.f_back
+    warnings.warn(text, MapReduceWarning, stacklevel=depth)
