@@ -143,6 +143,8 @@ class Options(msgspec.Struct, frozen=True):
             on nodes that have them.
         on_package_mismatch: what happens if a node lacks a package that the job uses, or has
             another version: "warn", the default; "fail", before anything runs; or "ignore".
+        seed: a whole number. Each item and key then gets random numbers of its own, which are the
+            same in every run and on any cluster (``docs/functions.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -162,8 +164,13 @@ class Options(msgspec.Struct, frozen=True):
     workers_per_node: int | None = None
     gpus_per_worker: int = 0
     on_package_mismatch: str = "warn"
+    seed: int | None = None
 
     def __post_init__(self) -> None:
+        if self.seed is not None:
+            if isinstance(self.seed, bool) or not hasattr(self.seed, "__index__"):
+                raise ConfigError(f"seed is {shown(self.seed)}; it is a whole number, such as 42")
+            force_setattr(self, "seed", int(self.seed))
         choose_policy(None, self.concurrency, self.rate, self.retry)
         if not isinstance(self.on_bad_record, str | Skip):
             raise ConfigError(

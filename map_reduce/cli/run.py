@@ -87,6 +87,7 @@ def run_job(options: argparse.Namespace) -> int:
         on_package_mismatch=options.on_package_mismatch or "warn",
         backups=False if options.no_backups else None,
         profile=options.profile,
+        seed=options.seed,
         cache=cache or False,
         **(limits if query.is_plain_job else {}),
     )

@@ -198,6 +198,7 @@ def _add_job_options(add: Any) -> None:
         choices=("warn", "fail", "ignore"),
         help="what to do if nodes lack a package or have another version (default: warn)",
     )
+    add("--seed", type=int, metavar="N", help="draw the same random numbers in every run")
     add("--no-backups", action="store_true", help="do not start slow tasks a second time")
     add("--profile", action="store_true", help="measure how much time each function takes")
     add("--dashboard", action="store_true", help="print a link to a page about the job")

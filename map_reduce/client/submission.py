@@ -81,11 +81,12 @@ from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.util.user_name import user_name
 
 if TYPE_CHECKING:
-    from map_reduce.client import health_notice, package_check
+    from map_reduce.client import health_notice, package_check, seeding
     from map_reduce.client.caching import jobs as cached_jobs
     from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for jobs that run on a ring, have a cache, or sort
+else:  # only for jobs that run on a ring, have a cache or a seed, or sort
+    seeding = LazyModule("map_reduce.client.seeding")
     health_notice = LazyModule("map_reduce.client.health_notice")
     package_check = LazyModule("map_reduce.client.package_check")
     cached_jobs = LazyModule("map_reduce.client.caching.jobs")
@@ -159,13 +160,14 @@ def submit(
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled
     chained = any(isinstance(source, RingInput) for source in sources)
-    submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}, chained))
+    sent = job if job.options.seed is None or stages else seeding.seed_job(job, sources)
+    submission = access.with_retries(lambda: _Submission(access, sent, slots, loads or {}, chained))
     with submission.undone_on_failure():
         avoided = submission.check_packages()
         functions = submission.ship_functions()
         check = FunctionCheck(access, submission.job_id, functions, job.options, avoided)
         if stages is None:
-            numbered = needs_line_numbers(job, without_buffers(submission.pickled))
+            numbered = needs_line_numbers(sent, without_buffers(submission.pickled))
         else:
             numbered = stages.numbered or asks_for_origins(job, without_buffers(submission.pickled))
 
@@ -333,6 +335,7 @@ class _Submission:
             cache=cache,
             owner=self._access.certificate_name or user_name(),
             title=make_title(self._job.name, splits),
+            input_ends=() if plan or self._job.options.seed is None else split_input.ends,
         )
         for retry in range(SUBMISSIONS_MAX):
             if retry:

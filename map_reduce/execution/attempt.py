@@ -83,6 +83,7 @@ from map_reduce.messages.work import (
     WholeWork,
     Work,
 )
+from map_reduce.pickling import PROCESS
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.record_clock import using_clock_pause
 from map_reduce.util.running_task import running
@@ -468,6 +469,8 @@ class _Attempt:
         return ReduceOutput(part, counts, self._tally()), self._output if part.ref else None
 
     def _tally(self) -> Tally:
+        for watch in PROCESS.draw_watches:
+            watch()
         counters = tuple(sorted(self._counters.items()))
         tally = Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
         return replace(tally, warnings=warnings_so_far())

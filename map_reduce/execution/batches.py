@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.execution.error_text import format_value
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.splits import (
     BlockItems,
@@ -197,7 +198,7 @@ def describe_record(
             return f"{batch.unit} {first + key} of {_describe_line_base(split, path)}"
         return f"{batch.unit} {first + record_key(split, batch, index)} of {path}"
     if batch.unit == KEY_UNIT:
-        return f"key {format_value(batch.values[index].key)}"
+        return f"key {format_value(without_place(batch.values[index]).key)}"
     return f"key {format_value(key)}" if is_keyed(split) else f"item {key}"
 
 

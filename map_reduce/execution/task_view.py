@@ -24,6 +24,7 @@ class TaskView(RunningTask):
     def __init__(self, order: StartAttempt, block: Path | None, tracker: ProgressTracker) -> None:
         work = order.work
         self._split = work.split if isinstance(work, MapWork | WholeWork) else None
+        self.input = getattr(work, "input", 0)
         self._block = block
         self._tracker = tracker
         if isinstance(work, ReduceWork):

@@ -159,7 +159,8 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     Only the records ``first`` … ``last`` - 1 of the split are mapped, counted from 0; without
     ``last``, all that follow. ``patience_s``: see WholeWork. ``again``: they were mapped before,
-    and that output was lost or of no use. ``input``: the split's input among those of its stage.
+    and that output was lost or of no use. ``input``: the split's input among those of its stage,
+    or of its job if that has a seed.
     ``cache``: set if its output is taken from the cache, or stored there. ``calls``: set if its
     function has a concurrency, a rate or retries.
     """
@@ -233,6 +234,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     split: Split
     patience_s: float = HEAVY_S
     partitions: int = 1
+    input: Count = 0  # as in MapWork
 
 
 Work = CheckWork | SampleWork | MapWork | ReduceWork | WholeWork

@@ -103,6 +103,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
     PROCESS.variables = {} if bundle.is_private else bundle.variables
+    PROCESS.generator_notes = bundle.settings.get("generators", ())
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
     for file, pieces in bundle.lines.items():

@@ -12,7 +12,8 @@ has loaded are checked.
 Not copied: the state of ``random`` and of numpy's generator, even if the script has seeded
 them. All workers would draw the same numbers, so a simulation in twelve tasks would be one
 simulation twelve times. For the same reason, a seed that a module sets on import does not last
-here, and a generator in a global variable gets a new one.
+here, and a generator in a global variable gets a new one. ``Options(seed=)`` seeds them for each
+item instead (``execution/seeding.py``).
 """
 
 from __future__ import annotations

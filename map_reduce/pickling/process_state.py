@@ -35,6 +35,14 @@ class ProcessState:
         """Functions and classes that were sent by value and are complete."""
         self.kept_alive: list[Any] = []
         """Objects that the script keeps alive, to which its functions have weak references."""
+        self.generator_notes: Sequence[str] = ()
+        """What the random generators of the script have lost on their way (``draws.py``)."""
+        self.new_generators: list[Any] = []
+        """The generators that were made here with new seeds, for global variables."""
+        self.draw_watches: list[Callable[[], None]] = []
+        """Each warns if a function has drawn from a generator that it should not use."""
+        self.seeds_calls = False
+        """Whether a call was seeded here, because the job has a seed."""
         self.files: Mapping[str, str | None] = {}
         """Files of the modules that came with the job, by module name."""
         self.problems: list[ImportFailure] = []

@@ -216,12 +216,15 @@ def make_seeded_generator(kind: Callable[[], Any]) -> Any:
     """Return a random generator with a seed of its own."""
     generator = kind()
     generator.seed()
+    PROCESS.new_generators.append(generator)
     return generator
 
 
 def make_numpy_generator(kind: Callable[[Any], Any], bits: Callable[[], Any]) -> Any:
     """Return a generator of numpy with a seed of its own."""
-    return kind(bits())
+    generator = kind(bits())
+    PROCESS.new_generators.append(generator)
+    return generator
 
 
 def make_weak_reference(value: Any) -> weakref.ref[Any]:

@@ -41,11 +41,12 @@ from map_reduce.writers.formats import check_header
 
 if TYPE_CHECKING:
     from map_reduce.client.results import destinations
-    from map_reduce.pipeline import preview
+    from map_reduce.pipeline import placing, preview
     from map_reduce.writers import arrow_table
     from map_reduce.writers import items as item_formats
-else:  # each is for one action only
+else:  # few pipelines need them
     destinations = LazyModule("map_reduce.client.results.destinations")
+    placing = LazyModule("map_reduce.pipeline.placing")
     preview = LazyModule("map_reduce.pipeline.preview")
     arrow_table = LazyModule("map_reduce.writers.arrow_table")
     item_formats = LazyModule("map_reduce.writers.items")
@@ -239,16 +240,19 @@ class Pipeline(Generic[T_co]):
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.
 
-        The same ``seed`` chooses the same items of an input, on any cluster. Without one, a seed is
-        drawn now, so all runs of this pipeline have the same sample.
+        The same ``seed`` chooses the same items of an input, on any cluster and in any folder.
+        Without one, it follows from ``Options(seed=)``. Without that too, a seed is drawn now, so
+        all runs of this pipeline have the same sample.
         """
         if type(fraction) not in (int, float) or not 0 <= fraction <= 1:
             raise ConfigError(f"sample needs a fraction between 0 and 1, not {shown(fraction)}")
+        has_seed = seed is not None
         if seed is None:
             seed = int.from_bytes(os.urandom(8), "big")
         elif not hasattr(seed, "__index__"):
             raise ConfigError(f"the seed of sample is a whole number, not {shown(seed)}")
-        return self._apply(name_call("sample", fraction), plan.SampleItems(fraction, int(seed)))
+        operation = plan.SampleItems(fraction, int(seed))
+        return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
     def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
         """Return these items, and then those of ``other``."""
@@ -434,7 +438,11 @@ class Pipeline(Generic[T_co]):
         count, step = check_count("take", n), self._step
         if not count:
             return []
-        if isinstance(step, steps.SortStep) and count <= BEST_ITEMS_MAX:
+        if (
+            isinstance(step, steps.SortStep)
+            and count <= BEST_ITEMS_MAX
+            and self._options.seed is None
+        ):
             return self._best(step.inputs[0], step, count, step.key, step.reverse)
         planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
         return preview.take_first(self._runner, planned, self._options, count)
@@ -442,6 +450,8 @@ class Pipeline(Generic[T_co]):
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
         """Return the ``n`` largest items, the largest first; equal ones in their order."""
         count, by = check_count("top", n), check_key("top", key)
+        if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
+            return self._then(steps.SortStep, name_call("top", count, by), by, True).take(count)
         action = steps.Step(name_call("top", count, by), find_user_line(), ())
         return self._best(self._step, action, count, by, reverse=True) if count else []
 
@@ -539,8 +549,16 @@ class Pipeline(Generic[T_co]):
 
     def _plan(self, action: str, output: plan.StageOutput) -> Planned:
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
-        planned = plan_pipeline(self._step, step, output, is_cached=is_cached)
+        last = self._with_places(self._step, shows_order=not isinstance(output, plan.CountItems))
+        planned = plan_pipeline(last, step, output, is_cached=is_cached)
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
+
+    def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
+        """Return a step with the same items, whose random choices are the same on any cluster."""
+        has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
+        if self._options.seed is None and not has_sample:
+            return last
+        return placing.place_items(last, self._options, shows_order=shows_order)
 
     def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
         return self._runner.start(self._plan(action, output), self._options, name)
@@ -550,7 +568,7 @@ class Pipeline(Generic[T_co]):
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
-        last = as_rows(last, key, self._runner.open_source)
+        last = self._with_places(as_rows(last, key, self._runner.open_source), shows_order=True)
         best: list[tuple[Any, Any]] = []
         planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
         handle = self._runner.start(planned, self._options)

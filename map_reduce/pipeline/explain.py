@@ -61,6 +61,7 @@ def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
     broadcasts = " and ".join(map(str, read.broadcasts))
     yield f"read {name}{f', if stage {broadcasts} is broadcast' if broadcasts else ''}"
     shown = [op for op in feed.operations if not isinstance(op, _PREPARATIONS)]
+    shown = [op for op in shown if _name(op) != steps.HELPER]
     if shown:
         yield f"  {_describe_operations(shown)}"
 

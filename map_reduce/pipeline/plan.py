@@ -11,14 +11,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
 from map_reduce.calls import CallPolicy
+from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput
+
+if TYPE_CHECKING:
+    from map_reduce.execution.seeding import Seeder
 
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
 """How the key of an item is found: a function, a column, several columns, or the item itself."""
@@ -90,6 +94,61 @@ class SampleItems(ItemOperation, frozen=True):
     fraction: float
     seed: int
     depth: int = 0
+
+
+class PlaceRecords(ItemOperation, frozen=True):
+    """Gives each record of a source its place (``placing.py``)."""
+
+    places: InputPlaces
+
+
+class PlaceByPosition(PlaceRecords, frozen=True):
+    """Takes the position of each item as its place. The items are stored first, to count them."""
+
+    places: InputPlaces = InputPlaces()
+
+
+class NumberBatches(ItemOperation, frozen=True):
+    """Makes a (number of its batch, item) pair of each item, which is stored first as well."""
+
+    size: int
+
+
+class MapPlaced(MapItems, frozen=True):
+    """Like the next four, it takes items with places. ``seeder`` seeds the function's calls."""
+
+    seeder: Seeder | None
+
+
+class FilterPlaced(FilterItems, frozen=True):
+    seeder: Seeder | None
+
+
+class FlatMapPlaced(FlatMapItems, frozen=True):
+    seeder: Seeder | None
+
+
+class ApplyToPlaced(ApplyReadyMade, frozen=True):
+    seeder: Seeder | None
+
+
+class CallPlaced(CallItems, frozen=True):
+    seeder: Seeder | None = None
+
+
+class TryBatches(FlatMapPlaced, frozen=True):
+    """Maps whole batches, and passes on the items of one that fails. The retry maps each of these
+    alone, so that only the bad ones are left out."""
+
+    is_retry: bool
+
+
+PlacingOperation = PlaceRecords | NumberBatches
+PlacedOperation = MapPlaced | FilterPlaced | FlatMapPlaced | ApplyToPlaced | CallPlaced
+
+
+class PlanFunction(msgspec.Struct, frozen=True):
+    """A function that the library adds to a plan. The cache takes its fields as the plan's own."""
 
 
 class KeyItems(ItemOperation, frozen=True):
@@ -269,6 +328,6 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         """Whether its own operations need to know where each record comes from."""
         return any(
             (isinstance(stage.output, StoreItems) and stage.output.with_origins)
-            or any(isinstance(operation, SampleItems) for operation in stage.operations)
+            or any(isinstance(operation, PlaceRecords) for operation in stage.operations)
             for stage in self.stages
         )

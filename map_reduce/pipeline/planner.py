@@ -138,7 +138,8 @@ class _Planner:
         if isinstance(step, steps.ReadStep):
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
             return _Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
-        self._numbers[step] = len(self._numbers) + 1
+        if step.name != steps.HELPER:
+            self._numbers[step] = len(self._numbers) + 1
         flow = inputs[0]
         match step:
             case steps.ItemStep():
@@ -170,11 +171,11 @@ class _Planner:
         operation = step.operation
         if isinstance(operation, plan.CallItems):
             return self._add(self._store_for_calls(flow, step, operation), step, operation)
+        if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
+            flow = self._add_stage(flow._replace(names=(*flow.names, step.name)), plan.StoreItems())
         if isinstance(operation, plan.SampleItems):
-            # A sample goes by the places of items, which the results of a batch do not have.
-            flow = self._store(flow) if flow.follows_batch else flow
             operation = replace(operation, depth=flow.samples)
-            return self._add(flow._replace(samples=flow.samples + 1), step, operation)
+            flow = flow._replace(samples=flow.samples + 1)
         if flow.is_fresh_group and not isinstance(operation, plan.MapBatches):
             return self._add_to_group(flow, step, operation)
         return self._add(flow, step, operation)
@@ -343,4 +344,5 @@ def _has_batches(feed: Feed) -> bool:
 
 
 def _name(*names: str) -> str:
-    return shortened(redact_links(", ".join(names)), NAME_CHARACTERS_MAX)
+    shown = [name for name in names if name != steps.HELPER] or names[:1]
+    return shortened(redact_links(", ".join(shown)), NAME_CHARACTERS_MAX)

@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.item_splits import stable_items
@@ -49,6 +50,7 @@ class PipelineSource:
         self._is_read_once = isinstance(data, ReadOnce)
         data = data.files if self._is_read_once else data
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
+        self.is_unordered = isinstance(data, JobHandle)
         self._data = data
         self._store = store
         self._lock = threading.RLock()

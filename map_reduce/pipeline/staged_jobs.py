@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -23,8 +23,11 @@ from map_reduce.shipping.functions import pickle_functions, recognise_sum
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
+    from map_reduce.client import seeding
+    from map_reduce.execution.seeding import SeededMap
     from map_reduce.pipeline.caching import calls as cached_calls
-else:  # only for jobs with a cache
+else:  # only for jobs with a cache or a seed
+    seeding = LazyModule("map_reduce.client.seeding")
     cached_calls = LazyModule("map_reduce.pipeline.caching.calls")
 
 
@@ -39,14 +42,17 @@ def submit_in_stages(
     """Submit a job as :func:`submit` does; with ``records_max``, for so many of each split."""
     policy = job.call_policy
     assert policy is not None
-    reducing = recognise_sum(job.reduce), recognise_sum(job.combine)
+    sent = job if job.options.seed is None else seeding.seed_job(job, sources)
+    reducing = recognise_sum(sent.reduce), recognise_sum(sent.combine)
     program = JobProgram(
         job.map,
         policy.retry,
-        (*reducing, job.sort, job.sort_values, job.save_as),
+        (*reducing, job.sort, sent.sort_values, job.save_as),
         passes_keys=uses_key(job.map),
         records_max=records_max,
     )
+    if sent.map is not job.map:
+        program.seeded = cast("SeededMap", sent.map)
     limits, plan_cache = CallLimits(policy.concurrency, policy.rate_per_s), None
     if (cache := job.options.caching) is not None:
         calls = cached_calls.describe_calls(CALL_STAGE, "map", job.map, cache)

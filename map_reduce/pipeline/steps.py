@@ -12,6 +12,9 @@ import msgspec
 
 from map_reduce.pipeline.plan import ItemKey, ItemOperation, JoinKind
 
+HELPER = "seeding"
+"""The name of the steps that ``placing.py`` adds. They have no numbers."""
+
 
 class SourceFacts(Protocol):
     """What the planner has to know of data that a pipeline reads."""
@@ -19,6 +22,10 @@ class SourceFacts(Protocol):
     @property
     def name(self) -> str:
         """A few words for people."""
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether it is (key, value) pairs whose order depends on the cluster."""
 
     def size_bytes(self) -> float:
         """Return its approximate size; infinite if that is unknown."""
@@ -40,6 +47,12 @@ class ItemStep(Step, frozen=True, eq=False):
     """A step that takes items one after another, and keeps their order."""
 
     operation: ItemOperation
+
+
+class SampleStep(ItemStep, frozen=True, eq=False):
+    """``has_seed``: whether the user has given the seed of its operation."""
+
+    has_seed: bool
 
 
 class ConcatStep(Step, frozen=True, eq=False):

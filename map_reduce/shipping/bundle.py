@@ -41,6 +41,7 @@ from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.shipping.modules import ModuleSources
 from map_reduce.shipping.process_objects import (
+    list_generator_types,
     process_object_reducers,
     reduce_thread_local,
     reseed_generator,
@@ -53,10 +54,11 @@ TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
-    from map_reduce.pickling import state, unsent
+    from map_reduce.pickling import generators, state, unsent
     from map_reduce.shipping import module_state
 else:
     module_state = LazyModule("map_reduce.shipping.module_state")
+    generators = LazyModule("map_reduce.pickling.generators")
     state = LazyModule("map_reduce.pickling.state")
     unsent = LazyModule("map_reduce.pickling.unsent")
     machinery = LazyModule("cloudpickle.cloudpickle")
@@ -105,6 +107,7 @@ def pickle_with_bundle(
     private: bool = False,
     chained: bool = False,
     packages: set[str] | None = None,
+    has_seed: bool = False,
 ) -> bytes:
     """Return a pickle of ``value`` that first loads what it needs; ``pickle.loads`` opens it.
 
@@ -112,6 +115,7 @@ def pickle_with_bundle(
         private: whether to send all environment variables.
         chained: whether to send the classes that earlier jobs have sent, as they are now.
         packages: a set to which the installed top-level modules that ``value`` uses are added.
+        has_seed: whether the job has one, so that workers need not watch its random generators.
 
     Raises:
         FunctionError: it would take more than ``bytes_max``.
@@ -120,7 +124,7 @@ def pickle_with_bundle(
     builder = BundleBuilder(bytes_max, chained=chained)
     shared: frozenset[str] | None
     try:
-        pickled = _build_pickle(value, builder, private)
+        pickled = _build_pickle(value, builder, private, has_seed)
         shared = builder.shared_after_all
     except (FunctionError, MemoryError):
         raise
@@ -129,16 +133,18 @@ def pickle_with_bundle(
     if shared != frozenset():
         pickled = b""  # it can be large
         builder = BundleBuilder(bytes_max, shared, chained)
-        pickled = _build_pickle(value, builder, private)
+        pickled = _build_pickle(value, builder, private, has_seed)
     if packages is not None:
         packages |= builder.packages
     return pickled
 
 
-def _build_pickle(value: Any, builder: BundleBuilder, private: bool) -> bytes:
+def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: bool) -> bytes:
     markers.register_members(sys.modules["__main__"])  # items can contain them
     pickled = builder.pickle_functions(value)
     bundle = builder.build(private)
+    if not has_seed and (notes := builder.describe_generators()):
+        bundle = bundle._replace(settings={**bundle.settings, "generators": notes})
     arrive = arrival.arrive
     if builder.sharing:
         pickled, arrive = builder.pickle_with_shared_objects(value), arrival.arrive_sharing
@@ -212,6 +218,7 @@ class BundleBuilder:
         """The modules that the pickled objects are from."""
         self.packages: set[str] = set()
         """The top-level modules that the functions use, and that nodes must have installed."""
+        self.generator_notes: set[str] = set()
         self._copied: set[str] = set()
         self._bytes_max = bytes_max
         self._taken_bytes = 0
@@ -514,7 +521,21 @@ class BundleBuilder:
 
     def global_value(self, value: Any) -> Any:
         """Return the object that is sent for a global variable with this value."""
-        return reseed_generator(value) or value
+        if (new := reseed_generator(value)) is None:
+            return value
+        if generators.is_seeded(value):
+            self.generator_notes.add("variable")
+        return new
+
+    def describe_generators(self) -> list[str]:
+        """Return what workers have to watch, as ``execution/draws.py`` takes it."""
+        uses_random = "random" in self.named_modules or "random" in self._sources.others
+        names = {"random"} if uses_random else set()
+        if self.packages and "numpy.random" in sys.modules:  # many packages draw from it
+            names.add("numpy.random")
+        found = generators.list_global_generators() if names else {}
+        seeded = {name for name in names & found.keys() if generators.is_seeded(found[name])}
+        return sorted(self.generator_notes | seeded)
 
     def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Keep the source lines of code that is sent by value, for tracebacks."""
@@ -674,11 +695,14 @@ class _TrackingPickler(ArrayPickler):
         self._builder = builder
         self._defining = defining
         self._process_reducers = process_object_reducers()
+        self._generator_types = list_generator_types()
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         self._builder.markers.consider(value)
         self._builder.named_modules.add(_name_module_of(value))
+        if issubclass(kind, self._generator_types):
+            self._builder.generator_notes.add("copied")
         if (reducer := self._process_reducers.get(kind)) is not None:
             return reducer(value)
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
@@ -758,7 +782,7 @@ class _TrackingPickler(ArrayPickler):
             self._builder.add_used_module(value, code)
             if isinstance(value, type | types.FunctionType | types.ModuleType):
                 continue
-            if (generator := reseed_generator(value)) is not None:
+            if (generator := self._builder.global_value(value)) is not value:
                 values[name] = generator
             elif (location := self._builder.find_owner(value)) is not None:
                 module, its_name = location

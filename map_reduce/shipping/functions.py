@@ -48,6 +48,7 @@ def pickle_functions(
             private=private,
             chained=chained,
             packages=packages,
+            has_seed=job.options.seed is not None,
         ),
     )
 

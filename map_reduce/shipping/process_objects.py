@@ -25,6 +25,15 @@ _GENERATORS = frozenset(
 )
 
 
+def list_generator_types() -> tuple[type, ...]:
+    """Return the types of the random generators that ``Options(seed=)`` seeds, if imported."""
+    names = {"random": ("Random",), "numpy.random": ("Generator", "RandomState", "BitGenerator")}
+    kinds = (
+        getattr(sys.modules.get(module), name, None) for module in names for name in names[module]
+    )
+    return tuple(kind for kind in kinds if isinstance(kind, type))
+
+
 def reseed_generator(value: Any) -> DeferredCall | None:
     """Return what makes a random generator like this one with another seed, because all workers
     would draw the same numbers; None for other objects.

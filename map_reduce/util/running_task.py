@@ -12,9 +12,11 @@ class RunningTask:
 
     Attributes:
         number: differs between the map tasks of a job, and between its reduce tasks.
+        input: the number of the input that it maps, in a stage or in a job with a seed.
     """
 
     number = 0
+    input = 0
 
     def keep_alive(self) -> None:
         """Start the time limit of the present record or key again. Any thread can call this."""

@@ -17,7 +17,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -188,11 +188,18 @@ def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value
 def _set_up(value: _Value) -> None:
     thread = threading.get_ident()
     with value.setting_up(lambda: traceback.extract_stack(sys._current_frames().get(thread))):
-        made = value.maker.__wrapped__()
-        if inspect.isgenerator(made):
-            value.keep(_yielded(next(made, _NONE)), partial(_finish, value, made))
-        else:
-            value.keep(made)
+        with _own_random_numbers(value.name) as results:
+            made = value.maker.__wrapped__()
+            results.append(_yielded(next(made, _NONE)) if inspect.isgenerator(made) else made)
+        value.keep(results[0], partial(_finish, value, made) if inspect.isgenerator(made) else None)
+
+
+def _own_random_numbers(name: str) -> AbstractContextManager[list[Any]]:
+    if not PROCESS.seeds_calls:
+        return nullcontext([])
+    from map_reduce.execution.seeding import seeded_set_up  # late: few jobs have a seed
+
+    return seeded_set_up(name)
 
 
 def _finish(value: _Value, generator: Iterator[Any]) -> None:

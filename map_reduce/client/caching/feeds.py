@@ -52,6 +52,13 @@ class CachedFeed(NamedTuple):
         return [None if content is None else self.key_of(content) for content in self.contents]
 
 
+def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
+    """Return a fingerprint that also depends on a value. ``name`` describes that for people."""
+    digest = bytes.fromhex(derive_key(fingerprint.digest, value))
+    part = bytes.fromhex(derive_key(value))
+    return fingerprint._replace(digest=digest, parts={**fingerprint.parts, name: part})
+
+
 def choose_ranges(
     entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
 ) -> tuple[CachedRange, ...]:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from map_reduce.client.caching.combiners import describe_combining
-from map_reduce.client.caching.feeds import CachedFeed
+from map_reduce.client.caching.feeds import CachedFeed, with_part
 from map_reduce.client.caching.lookup import CacheLookup
+from map_reduce.client.inputs.contents import digest_values
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
+from map_reduce.client.seeding import describe_job_places
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef
@@ -23,12 +26,12 @@ def open_lookup(access: Session, job: Job) -> CacheLookup:
     return CacheLookup(access.cache, job.name, job.options.skip is not None)
 
 
-def describe_feed(job: Job, sources: Iterable[object], split_input: SplitInput) -> CachedFeed:
+def describe_feed(job: Job, sources: Sequence[object], split_input: SplitInput) -> CachedFeed:
     """Return the only feed of a job with a cache. Raises ConfigError for a missing dependency."""
     cache = job.options.caching
     assert cache is not None
     functions = {"map": job.map, **({"sort": True} if job.sort else {})}
-    return CachedFeed(
+    feed = CachedFeed(
         stage=0,
         input=0,
         fingerprint=fingerprint_code(functions, cache),
@@ -37,6 +40,21 @@ def describe_feed(job: Job, sources: Iterable[object], split_input: SplitInput) 
         combining=describe_combining(job.reduce, job.combine, cache, job.sort_values),
         reading=digest_formats(sources),
     )
+    return feed if job.options.seed is None else _with_seed(feed, job, sources, split_input.ends)
+
+
+def _with_seed(
+    feed: CachedFeed, job: Job, sources: Sequence[object], ends: Sequence[int]
+) -> CachedFeed:
+    """Let the keys depend on the seed, and on the input that each split belongs to."""
+    inputs = describe_job_places(sources)
+    numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
+    contents = [
+        content and content._replace(digest=digest_values(content.digest, number, inputs[number]))
+        for content, number in zip(feed.contents, numbers, strict=True)
+    ]
+    fingerprint = with_part(feed.fingerprint, "the seed", str(job.options.seed))
+    return feed._replace(fingerprint=fingerprint, contents=contents)
 
 
 def digest_formats(sources: Iterable[object]) -> bytes:

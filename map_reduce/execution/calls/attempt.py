@@ -30,6 +30,7 @@ from map_reduce.execution.calls.printing import divert_streams, write_printed
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.error_text import format_error
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
@@ -100,6 +101,10 @@ class AttemptCalls:
         if not self._is_serial:
             self._tracker.window.keep_before(math.inf)
         with ExitStack() as stack:
+            if self._managed.seeder is not None and self._calls.limits.concurrency > 1:
+                from map_reduce.execution import draws  # late: few jobs have a seed
+
+                stack.enter_context(draws.watching_concurrent_calls(self._managed.function))
             restore = partial(self._restore, self._open_journals(stack))
             dispatcher, loop = self._create_dispatcher(), get_event_loop()
             self._tracker.call_status = dispatcher.status
@@ -153,7 +158,15 @@ class AttemptCalls:
                     return
                 if number >= work.first and number not in known_bad:
                     origin = record_origin(work.split, batch, index)
-                    yield RecordCall(number, origin, batch.values[index])
+                    yield self._create_call(number, origin, batch.values[index])
+
+    def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
+        call = RecordCall(number, origin, without_place(record))
+        if (seeder := self._managed.seeder) is not None:
+            call.seed = seeder.name_call(record.place)
+            if self._calls.limits.concurrency <= 1:
+                call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)
+        return call
 
     def _restore(self, earlier: EarlierCalls, call: RecordCall) -> bool:
         """Give a record the outcome that an earlier attempt or run has had, if there is one."""

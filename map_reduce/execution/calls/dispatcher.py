@@ -196,6 +196,8 @@ class Dispatcher:
                 return
             call.counters = {}
             serve_call(call.counters, call.tell_origin)
+            if call.set_seeds is not None:
+                call.set_seeds()
             self._started += 1
             self._retried += number > 1
             self._in_flight += 1

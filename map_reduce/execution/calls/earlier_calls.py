@@ -38,7 +38,8 @@ class EarlierCalls:
     def restore(self, call: RecordCall) -> bool:
         """Give a record its earlier outcome, if it has one. Call this for each record in turn."""
         if self._has_cache:
-            call.digest = fingerprint.fingerprint_items([call.item]).digest
+            known_by = [call.item, call.seed] if call.seed else [call.item]
+            call.digest = fingerprint.fingerprint_items(known_by).digest
         if self._origin != call.origin:
             self._origin = call.origin
             self._occurrences.clear()

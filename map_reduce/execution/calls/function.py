@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.calls import Retry
+
+if TYPE_CHECKING:
+    from map_reduce.execution.seeding import Seeder
 
 
 class ManagedFunction:
@@ -17,14 +20,21 @@ class ManagedFunction:
 
     Args:
         spreads: whether each record is a tuple of the function's arguments.
+        seeder: seeds the calls, if the job has a seed.
     """
 
     def __init__(
-        self, function: Callable[..., Any], retry: Retry | None, *, spreads: bool = False
+        self,
+        function: Callable[..., Any],
+        retry: Retry | None,
+        *,
+        spreads: bool = False,
+        seeder: Seeder | None = None,
     ) -> None:
         self.function = function
         self.retry = retry
         self.spreads = spreads
+        self.seeder = seeder
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs
 
     def __call__(self, record: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,6 +33,8 @@ class RecordCall:
         digest: of the record, if the job has a cache.
         needs_origin: whether the function has asked for the record's origin.
         is_cached: whether the outcome is from an earlier run.
+        seed: decides its random numbers, if the job has a seed.
+        set_seeds: seeds the generators for it, if no other call runs beside it.
     """
 
     number: int
@@ -45,6 +48,8 @@ class RecordCall:
     needs_origin: bool = False
     is_cached: bool = False
     size_bytes: int = OVERHEAD_BYTES
+    seed: str = ""
+    set_seeds: Callable[[], None] | None = None
 
     @property
     def origin_digest(self) -> bytes:

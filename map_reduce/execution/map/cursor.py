@@ -27,6 +27,7 @@ from map_reduce.execution.batches import (
 )
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.profiler import as_reading
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
@@ -135,7 +136,7 @@ class SplitCursor:
     def task_input(self) -> TaskInput:
         """Return the current record, with its true key."""
         batch, index = self.batch, self._index()
-        key, value = record_key(self._split, batch, index), batch.values[index]
+        key, value = record_key(self._split, batch, index), without_place(batch.values[index])
         if type(value) is MapArguments:
             if value.key is not None or batch.unit == KEY_UNIT:
                 key = value.key
@@ -166,7 +167,7 @@ class SplitCursor:
         is_record = bool(batch.values) and format_value(batch.values[self._index()]) == item
         detail = "" if is_record else f"; the step got {item}"
         failure = UserCodeFailure(MapError, detail + failed.hint, original=failed.error)
-        failure.items = (failed.item,)
+        failure.items = (without_place(failed.item),)
         return self._failure(failure, failed.label, (failed.label.number, (failed.item,)))
 
     def _failure(

@@ -16,6 +16,7 @@ from map_reduce.execution.bad_record_file import TaskInput
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.error_text import format_value, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
@@ -139,7 +140,7 @@ def reduce_failure(
     hint = ""
     items: tuple[Any, ...] = ()
     if isinstance(original, StepFailure):
-        hint, items = original.hint, (original.item,)
+        hint, items = original.hint, (without_place(original.item),)
         step, call, original = (
             original.label,
             (original.label.number, (original.item,)),

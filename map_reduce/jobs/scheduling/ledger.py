@@ -91,6 +91,7 @@ class Ledger:
         splits = spec.splits
         self.bounds = spec.bounds
         self.partitions = spec.partitions
+        self._input_ends = spec.input_ends
         self._splits = splits
         self._cache = None if spec.cache is None else StageCache(spec, self.stage)
         self.maps = [
@@ -215,11 +216,12 @@ class Ledger:
             return ReduceWork.of(task.first, task.last, self.partitions, sources)
         assert isinstance(task, MapTask)
         split = self._splits[task.index]
+        input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
         if self.is_single:
-            return WholeWork(split, patience_s, self.partitions)
+            return WholeWork(split, patience_s, self.partitions, input_)
         part = task.first, task.last, patience_s, task.settled
-        input_ = bisect_right(self.stage.input_ends, task.index)
-        cache = None if self._cache is None else self._cache.work(task, input_)
+        feed = input_ if self.stage.input_ends else 0  # a job's inputs are one feed of the cache
+        cache = None if self._cache is None else self._cache.work(task, feed)
         return MapWork(split, self.partitions, self.bounds, *part, input_, cache)
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:

@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, astuple
 
 from map_reduce import reducers
 from map_reduce.client.caching.combiners import Combining, describe_combining
+from map_reduce.client.caching.feeds import with_part
+from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
-from map_reduce.messages import derive_key
 from map_reduce.pipeline import plan
 
 PlanPart = plan.ItemOperation | plan.StageOutput
@@ -67,13 +68,6 @@ def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode
     return codes
 
 
-def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
-    """Return a fingerprint that also depends on a value. ``name`` describes that for people."""
-    digest = bytes.fromhex(derive_key(fingerprint.digest, value))
-    part = bytes.fromhex(derive_key(value))
-    return fingerprint._replace(digest=digest, parts={**fingerprint.parts, name: part})
-
-
 class Fingerprinter:
     """Takes the fingerprints of one plan, in which the same functions can occur many times."""
 
@@ -87,7 +81,8 @@ class Fingerprinter:
         functions: list[Any] = []
         form: list[object] = [end]
         for part in parts:
-            fields = [value for name, value in asdict(part).items() if name not in _NOT_FORM]
+            own = (value for name, value in asdict(part).items() if name not in _NOT_FORM)
+            fields = [field for value in own for field in _unwrap(value)]
             functions += filter(callable, fields)
             data = [... if callable(value) else value for value in fields]
             # Under a version, only their numbers tell two lambdas apart.
@@ -112,6 +107,12 @@ class Fingerprinter:
             {**code.parts, **self._declared.parts},
             (*tokens, *self._declared.tokens),
         )
+
+
+def _unwrap(value: Any) -> tuple[Any, ...]:
+    """Return the fields of a wrapper for seeds, since its data counts even under a version."""
+    is_wrapper = isinstance(value, plan.PlanFunction | SeededReduce)
+    return (type(value).__name__, *astuple(value)) if is_wrapper else (value,)
 
 
 def _describe_end(output: plan.StageOutput) -> str:

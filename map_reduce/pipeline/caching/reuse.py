@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
-from map_reduce.client.caching.feeds import CachedFeed
+from map_reduce.client.caching.feeds import CachedFeed, with_part
 from map_reduce.client.caching.jobs import digest_formats, split_without_storing
 from map_reduce.client.caching.lookup import CacheLookup, CacheUse, FoundFeed
 from map_reduce.client.inputs.contents import SplitContent
@@ -28,7 +28,7 @@ from map_reduce.messages import (
     derive_key,
 )
 from map_reduce.pipeline.caching.calls import CachedCalls, describe_calls
-from map_reduce.pipeline.caching.code import FeedCode, describe_stages, with_part
+from map_reduce.pipeline.caching.code import FeedCode, describe_stages
 from map_reduce.pipeline.caching.lineage import Lineage, SourceSplits
 from map_reduce.pipeline.caching.restoring import restore_bad_records, restore_output
 from map_reduce.pipeline.plan import PipelinePlan

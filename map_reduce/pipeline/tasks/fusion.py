@@ -131,7 +131,7 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
     """
     held: list[Any] = []
     try:
-        remaining = _iterate(results)
+        remaining = iterate_results(results)
         may_change = remaining is results
         while True:
             wanted = max(ITEMS_AT_A_TIME, 2 * len(held))
@@ -155,7 +155,7 @@ def _count_finished(items: list[Any]) -> int:
     return next(iter(positions_with(in_use, items)), len(items))
 
 
-def _iterate(results: Any) -> Iterator[Any]:
+def iterate_results(results: Any) -> Iterator[Any]:
     """Return an iterator over a function's results. Raises TypeError if they are a single item."""
     is_table = hasattr(results, "columns")
     if isinstance(results, str | bytes | bytearray | Mapping) or is_table:

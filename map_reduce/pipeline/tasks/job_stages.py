@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce import reducers
 from map_reduce.calls import Retry
@@ -26,12 +26,16 @@ from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map.explain import RejectedPair
 from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.map.wrappers import check_pair
+from map_reduce.execution.placed import Placed
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.pipeline.tasks.outputs import PairWriter, SamplingWriter
 from map_reduce.pipeline.tasks.side_inputs import read_sample
+
+if TYPE_CHECKING:
+    from map_reduce.execution.seeding import SeededMap
 
 STORE_STAGE, CALL_STAGE = 1, 2
 
@@ -44,7 +48,12 @@ class JobProgram(StagedFunctions):
         passes_keys: if not, map ignores its first argument and gets None. So the cache finds the
             result for a line that has moved.
         records_max: how many records of each split are mapped; None: all.
+
+    Attributes:
+        seeded: map with what is needed to seed its calls, if the job has a seed.
     """
+
+    seeded: SeededMap | None = None
 
     def __init__(
         self,
@@ -66,11 +75,12 @@ class JobProgram(StagedFunctions):
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         if task.stage == STORE_STAGE:
-            store = _StoringMap(task, self.passes_keys, self.records_max)
+            store = _StoringMap(task, self.passes_keys, self.records_max, self.seeded)
             return _map_only(store, PairWriter)
         last = assemble_functions(_stored_pairs, *self.reducing)
         if task.stage == CALL_STAGE:
-            managed = ManagedFunction(self.map, self.retry, spreads=True)
+            seeder = None if self.seeded is None else self.seeded.seeder
+            managed = ManagedFunction(self.map, self.retry, spreads=True, seeder=seeder)
             call = partial(_call_and_check, managed, task, last.sorts)
             writer = _KeySamplingWriter if last.sorts else _RecordPairsWriter
             return _map_only(call, writer)._replace(managed=managed)
@@ -89,8 +99,11 @@ def _map_only(map: Callable[[Any, Any], Any], writer: type[PairWriter]) -> Loade
 class _StoringMap(PerTask):
     """Gives the place of each record, and the arguments for its call."""
 
-    def __init__(self, task: StageTask, passes_keys: bool, records_max: int | None) -> None:
+    def __init__(
+        self, task: StageTask, passes_keys: bool, records_max: int | None, seeded: SeededMap | None
+    ) -> None:
         self._task = task
+        self._seeded = seeded
         self._passes_keys = passes_keys or task.is_keyed  # messages name such a record by its key
         self._records_max = records_max
 
@@ -102,7 +115,10 @@ class _StoringMap(PerTask):
                 return []
             path, unit, number = self._task.locate()
             place = path, KEY_UNIT if self._task.is_keyed and not path else unit, number
-            return [(place, MapArguments(key if self._passes_keys else None, value))]
+            arguments = MapArguments(key if self._passes_keys else None, value)
+            if self._seeded is not None:
+                return [(place, Placed(self._seeded.find_place(key), arguments))]
+            return [(place, arguments)]
 
         return TaskFunction(store, no_final_pairs)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce import maps, reducers
 from map_reduce.counters import PerTask, TaskFunction
@@ -18,6 +18,12 @@ from map_reduce.pipeline.tasks import files, fusion, joins, outputs, sampling, s
 from map_reduce.pipeline.tasks.fusion import ItemChain
 from map_reduce.pipeline.tasks.keys import frozen, key_function
 from map_reduce.pipeline.tasks.side_inputs import read_table
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.pipeline.tasks import placed_items
+else:  # only for pipelines with a seed or a sample
+    placed_items = LazyModule("map_reduce.pipeline.tasks.placed_items")
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -60,6 +66,10 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.KeyItems):
         return key_function(part.key)
     function: Callable[..., Any] = part.function if hasattr(part, "function") else part.reduce
+    if isinstance(part, plan.CallPlaced):
+        return lambda placed: function(placed.item)
+    if isinstance(part, plan.PlacedOperation):
+        return placed_items.adapt(part, function)
     return function
 
 
@@ -91,7 +101,10 @@ class _StageProgram:
         self._stage = stage
         self._side_values: dict[int, Any] = {}
         call = stage.call
-        self._managed = None if call is None else ManagedFunction(call.function, call.policy.retry)
+        self._managed = None
+        if call is not None:
+            seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
+            self._managed = ManagedFunction(call.function, call.policy.retry, seeder=seeder)
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
@@ -169,6 +182,8 @@ class _StageProgram:
                 chain = fusion.in_batches(function, size, label, chain)
             else:
                 put_before, function = self._item_function(operation, task)
+                if isinstance(operation, plan.PlacedOperation):
+                    function = placed_items.adapt(operation, function)
                 chain = put_before(_traced(function, label, task), label, chain)
         return chain
 
@@ -188,6 +203,8 @@ class _StageProgram:
                 return _FUSION_OF_METHODS[operation.method], self._managed
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)
+            case plan.PlaceRecords() | plan.NumberBatches():
+                return fusion.transform, placed_items.make_placer(operation, task.locate)
             case plan.KeyItems():
                 return fusion.transform, _pair_function(operation)
             case plan.NumberTies():
@@ -252,6 +269,8 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
     get_key = key_function(operation.key)
     if operation.purpose == "count":
         return get_key
+    if operation.purpose == "group" and isinstance(operation.key, plan.PlanFunction):
+        return lambda placed: (get_key(placed), placed.item)  # a group has a place of its own
     if operation.purpose in ("group", "top"):
         return lambda item: (get_key(item), item)
     convert = frozen if operation.purpose == "distinct" else sorting.sortable

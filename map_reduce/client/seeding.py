@@ -1,0 +1,88 @@
+"""Wraps the functions of a job that has a seed (``execution/seeding.py``)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce import maps, reducers
+from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
+from map_reduce.counters import PerTask, PlainSum
+from map_reduce.errors import ConfigError
+from map_reduce.execution.draws import WatchedFunction
+from map_reduce.execution.places import InputPlaces
+from map_reduce.execution.seeding import SeededMap, SeededReduce, Seeder
+from map_reduce.job import Job
+from map_reduce.messages import BlockText
+from map_reduce.messages.splits import is_keyed
+from map_reduce.shipping.functions import recognise_sum
+from map_reduce.util.user_warnings import warn
+
+
+def seed_job(job: Job, sources: Sequence[Any]) -> Job:
+    """Return the job with functions that seed their calls.
+
+    Raises:
+        ConfigError: a function is for whole tasks.
+    """
+    seed = job.options.seed
+    assert seed is not None
+    if isinstance(job.map, PerTask) or isinstance(job.reduce, PerTask):
+        raise ConfigError(
+            "a function for whole tasks cannot have a seed, because the cluster decides what a "
+            "task is; leave out Options(seed=), or use functions of one record"
+        )
+    function = job.map
+    if not maps.is_ready_made(function):
+        function = SeededMap(function, Seeder(seed, "map"), describe_job_places(sources))
+    reduce, combine = seed_reduce(job.reduce, job.combine, Seeder(seed, "reduce"))
+    sort_values = job.sort_values
+    if callable(sort_values):
+        sort_values = WatchedFunction(sort_values, "sort_values")
+    return replace(job, map=function, reduce=reduce, combine=combine, sort_values=sort_values)
+
+
+def seed_reduce(reduce: Any, combine: Any, seeder: Seeder) -> tuple[Any, Any]:
+    """Return a reduce function that seeds its calls, and its combiner."""
+    if combine is reduce and isinstance(reduce, reducers.Reducer):
+        return reduce, combine
+    return (
+        SeededReduce(reduce, seeder) if _can_draw(reduce) else reduce,
+        WatchedFunction(combine, "combine") if _can_draw(combine) else combine,
+    )
+
+
+def _can_draw(function: Any) -> bool:
+    if isinstance(function, reducers.Reducer):
+        return not function.combines  # a dict of reducers can have functions of the user
+    return function is not None and not isinstance(recognise_sum(function), PlainSum)
+
+
+def describe_job_places(sources: Sequence[Any]) -> tuple[InputPlaces, ...]:
+    """Return how the records of each input of a job get their places."""
+    return tuple(InputPlaces(find_folder(source), _is_keyed(source)) for source in sources)
+
+
+def _is_keyed(source: Any) -> bool:
+    if isinstance(source, RingInput):
+        return any(map(is_keyed, source.splits))
+    return isinstance(source, ItemInput) and source.keyed
+
+
+def find_folder(source: Any) -> str:
+    """Return the innermost folder that has all files of an input, with its last slash."""
+    if isinstance(source, FileInput):
+        paths = [*map(source.name_of, source.paths)]
+        if len(set(paths)) < len(paths):
+            warn(
+                "one input names a file twice, so both copies of a record get the same random "
+                "numbers. Pass the file as two inputs, as in [Files(path), Files(path)]"
+            )
+    else:
+        splits = source.splits if isinstance(source, RingInput) else ()
+        paths = [split.path for split in splits if isinstance(split, BlockText)]
+    common = os.path.commonprefix(paths)  # noqa: RUF071  they can be addresses
+    return common[: common.rfind("/") + 1]

@@ -1,0 +1,72 @@
+"""Names the places of records and keys, in the same way on any cluster and in any folder."""
+
+from __future__ import annotations
+
+import copyreg
+import dataclasses
+import enum
+from collections.abc import Mapping, Set
+from contextlib import suppress
+from decimal import Decimal
+from numbers import Real
+from typing import Any
+
+import msgspec
+
+from map_reduce.messages.identifiers import blake2b
+
+
+class InputPlaces(msgspec.Struct, frozen=True):
+    """How the records of one input get their places.
+
+    Attributes:
+        folder: the beginning that the paths of all its files share, which is left out.
+        by_key: whether its records are known by their keys, because their order can change.
+    """
+
+    folder: str = ""
+    by_key: bool = False
+
+    def of_record(self, path: str, number: int | None) -> str:
+        """Return a record's place. Its form decides which items a seed of ``sample`` chooses."""
+        return f"{number} 0 {path.removeprefix(self.folder)}"
+
+
+def digest_text(text: str, size_bytes: int = 16) -> bytes:
+    """Return the digest of a place, or of any other text."""
+    return blake2b(text.encode(errors="surrogatepass"), digest_size=size_bytes).digest()
+
+
+def place_of_key(key: Any) -> str:
+    """Return a text that is equal for equal keys. Unlike a hash, it is so on every cluster."""
+    return digest_text(_spell(key)).hex()
+
+
+def _spell(key: Any) -> str:
+    if isinstance(key, str):
+        return str.__repr__(key)
+    if key is None or isinstance(key, bytes):
+        return repr(key and bytes(key))
+    if isinstance(key, Real | Decimal):
+        with suppress(ValueError, OverflowError):  # NaN and the infinities have no ratio
+            ratio = key.as_integer_ratio() if hasattr(key, "as_integer_ratio") else (int(key), 1)
+            return "{:x}/{:x}".format(*ratio)
+        return repr(float(key))
+    if isinstance(key, tuple | list):
+        return f"({','.join(map(_spell, key))})"
+    if isinstance(key, Set | Mapping):
+        parts = key.items() if isinstance(key, Mapping) else key
+        return f"{{{','.join(sorted(map(_spell, parts)))}}}"
+    if hasattr(key, "__qualname__"):  # a class or a function
+        return str(key.__qualname__)
+    return f"{type(key).__qualname__}{_spell(_list_contents(key))}"
+
+
+def _list_contents(key: Any) -> Any:
+    if isinstance(key, enum.Enum):
+        return key.name
+    if dataclasses.is_dataclass(key):
+        return [getattr(key, field.name) for field in dataclasses.fields(key) if field.compare]
+    reducer = copyreg.dispatch_table.get(type(key))
+    reduced = key.__reduce_ex__(2) if reducer is None else reducer(key)
+    return reduced if isinstance(reduced, str) else reduced[1:3]

@@ -1,0 +1,217 @@
+"""Finds the random generators that a function carries, seeds them, and tells if one was seeded.
+
+A *generator* is a ``random.Random``, or a ``Generator``, ``RandomState`` or bit generator of NumPy.
+The *global* ones are those behind the functions of ``random`` and ``numpy.random``.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import importlib
+import pickle
+import random
+import sys
+import types
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from map_reduce.pickling.introspection import global_names, owning_module
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class, is_user_module
+from map_reduce.pickling.process_state import PROCESS
+
+_RUNNING_CODE = (types.FrameType, types.GeneratorType, types.CoroutineType, types.TracebackType)
+
+_WORDS, _OFFSET, _MASK = 624, 397, 0xFFFFFFFF
+"""Constants of the Mersenne Twister, the generator of ``random``."""
+
+_SEED_WORDS_MAX = 32
+"""The longest seed that is recognised. That of a text has 16 words more than the text."""
+
+_TWISTS_MAX = 400
+"""A seed of ``random`` is recognised for this many rounds of 312 floats."""
+
+_verdicts: dict[tuple[int, ...], bool] = {}
+"""The last state that was examined, so that the next search can end there."""
+
+
+class Carried(NamedTuple):
+    """A generator. ``is_one_of_many``: it is in a list or table of them, one for each item."""
+
+    generator: Any
+    is_one_of_many: bool = False
+
+
+def list_global_generators() -> dict[str, Any]:
+    """Return the global generators by the names of their modules, as far as these are imported."""
+    found = {"random": vars(random)["_inst"]}
+    if "numpy.random" in sys.modules:
+        found["numpy.random"] = sys.modules["numpy.random"].mtrand._rand
+    return found
+
+
+def _list_types() -> tuple[type, ...]:
+    if (module := sys.modules.get("numpy.random")) is None:
+        return (random.Random,)
+    return random.Random, module.Generator, module.RandomState, module.BitGenerator
+
+
+def find_generators(root: Any) -> list[Carried]:
+    """Return the generators that an object can get to, in an order that is the same in all
+    processes. The search passes through the user's code, and through data of any kind."""
+    found: list[Carried] = []
+    seen: dict[int, Any] = {id(value): value for value in list_global_generators().values()}
+    todo, kinds = [(root, False)], _list_types()
+    while todo:
+        value, is_one_of_many = todo.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if not issubclass(type(value), kinds):
+            parts = [*filter(gc.is_tracked, _list_parts(value))]
+            kinds = _list_types()  # a module of the user can have imported NumPy
+            is_table = type(value) is list or (
+                type(value) is dict and not all(type(key) is str for key in value)
+            )
+            has_many = is_table and sum(issubclass(type(part), kinds) for part in parts) > 1
+            todo += ((part, has_many) for part in reversed(parts))
+        elif not isinstance(value, random.SystemRandom):
+            found.append(Carried(value, is_one_of_many))
+    return found
+
+
+def _list_parts(value: Any) -> Iterable[Any]:
+    kind = type(value)
+    if kind is types.FunctionType:
+        own = value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)
+        return *own, *_list_used_globals(value)
+    if issubclass(kind, types.ModuleType):
+        is_searched = is_user_module(value) and value.__name__ not in MAIN_NAMES
+        names = sorted(vars(value)) if is_searched else ()
+        return [vars(value)[name] for name in names if not name.startswith("__")]
+    if issubclass(kind, type):
+        members = sorted(vars(value).items()) if is_user_class(value) else None
+        return () if members is None else (*(member for _, member in members), *value.__bases__)
+    if issubclass(kind, _RUNNING_CODE):
+        return ()
+    # The garbage collector lists attributes in the order in which their class first saw them.
+    attributes = object.__getattribute__(value, "__dict__") if _has_dict(kind) else None
+    return attributes, *gc.get_referents(value)
+
+
+def _has_dict(kind: type) -> bool:
+    descriptors = (vars(base)["__dict__"] for base in kind.__mro__ if "__dict__" in vars(base))
+    return type(next(descriptors, None)) is types.GetSetDescriptorType
+
+
+def _list_used_globals(function: types.FunctionType) -> list[Any]:
+    """Return the globals that a function of the user names, and the modules that it can import."""
+    code, namespace = function.__code__, function.__globals__
+    owner = owning_module(namespace)
+    if owner is not None and not is_user_module(owner):
+        return []
+    used = [namespace[name] for name in global_names(code) if name in namespace]
+    for name in code.co_names:
+        for module in (name, f"{namespace.get('__package__')}.{name}"):
+            if module in PROCESS.files and name not in namespace:
+                used.append(_import_if_possible(module))
+    return used
+
+
+@functools.cache
+def _import_if_possible(name: str) -> types.ModuleType | None:
+    try:
+        return importlib.import_module(name)
+    except Exception:  # noqa: BLE001  the function gets this error itself, if it needs the module
+        return None
+
+
+def set_seed(generator: Any, seed: int) -> None:
+    """Give a generator a seed of 128 bits. All references to it stay valid."""
+    if isinstance(generator, random.Random):
+        generator.seed(seed)
+    elif not hasattr(generator, "get_state"):
+        getattr(generator, "bit_generator", generator).__init__(seed)  # also for ``spawn``
+    elif (kind := type(generator._bit_generator)).__name__ == "MT19937":
+        generator.seed([seed >> shift & _MASK for shift in (0, 32, 64, 96)])
+    else:
+        generator.__init__(kind(seed))
+
+
+def get_state(generator: Any) -> bytes:
+    """Return bytes that change with each draw, and that :func:`set_state` takes."""
+    if isinstance(generator, random.Random):
+        return pickle.dumps(generator.getstate())
+    if hasattr(generator, "get_state"):
+        return pickle.dumps(generator.get_state(legacy=False))
+    return pickle.dumps(getattr(generator, "bit_generator", generator).__getstate__())
+
+
+def set_state(generator: Any, state: bytes) -> None:
+    """Take a generator back to an earlier state."""
+    if isinstance(generator, random.Random):
+        generator.setstate(pickle.loads(state))
+    elif hasattr(generator, "get_state"):
+        generator.set_state(pickle.loads(state))
+    else:
+        getattr(generator, "bit_generator", generator).__setstate__(pickle.loads(state))
+
+
+def is_seeded(generator: Any) -> bool:
+    """Whether somebody has chosen the seed of a generator. False if that cannot be told."""
+    if isinstance(generator, random.Random):
+        return _has_short_seed(generator.getstate()[1][:_WORDS])
+    bits = getattr(generator, "_bit_generator", generator)
+    if not hasattr(bits, "_seed_seq"):
+        return False
+    entropy = getattr(bits._seed_seq, "entropy", None)  # ``seed(…)`` leaves no sequence
+    return not (isinstance(entropy, int) and entropy >> 64)
+
+
+def _has_short_seed(words: Sequence[int]) -> bool:
+    """Whether a state of ``random`` comes from a chosen seed, which it does not note.
+
+    Seeding repeats the seed until it fills the state, and a seed from the system is as long as the
+    state. So this undoes the draws and the seeding, and looks for a repetition.
+    """
+    state, verdict = [*words], False
+    for _ in range(_TWISTS_MAX):
+        if (known := _verdicts.get(tuple(state[1:4]))) is not None:
+            verdict = known
+            break
+        if verdict := _repeats(_recover_seed(state)):
+            break
+        if state[0] == 1 << 31:  # nothing was drawn since the seeding
+            break
+        _untwist(state)
+    _verdicts.clear()
+    _verdicts[tuple(words[1:4])] = verdict
+    return verdict
+
+
+def _untwist(state: list[int]) -> None:
+    for at in range(_WORDS - 1, -1, -1):
+        high = state[at] ^ state[(at + _OFFSET) % _WORDS]
+        low = state[at - 1] ^ state[(at + _OFFSET - 1) % _WORDS]
+        low = (low ^ 0x9908B0DF) << 1 | 1 if low >> 31 else low << 1
+        high = (high ^ 0x9908B0DF if high >> 31 else high) << 1
+        state[at] = high & 1 << 31 | low & _MASK >> 1
+
+
+def _recover_seed(state: Sequence[int]) -> list[int]:
+    """Return the first words that ``init_by_array`` has added to make this state."""
+
+    def mixed(word: int, factor: int) -> int:
+        return (word ^ word >> 30) * factor & _MASK
+
+    words, initial, before = [], 19650218, 0
+    for at in range(1, _SEED_WORDS_MAX + 6):
+        initial = mixed(initial, 1812433253) + at & _MASK
+        first_pass = (state[at] + at & _MASK) ^ mixed(state[at - 1], 1566083941)
+        words.append(first_pass - (initial ^ mixed(before, 1664525)) & _MASK)
+        before = first_pass
+    return words[3:]
+
+
+def _repeats(words: list[int]) -> bool:
+    return any(words[:2] == words[at : at + 2] for at in range(1, len(words) - 1))

@@ -1,0 +1,78 @@
+"""Without a seed, a job warns only if its functions draw numbers that the script has not meant."""
+
+import random
+
+import numpy as np
+import pytest
+
+from map_reduce.errors import MapReduceWarning
+from map_reduce.pickling.generators import is_seeded
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+
+def with_global(generator):
+    """Return a function that draws from a global variable, as one of a script does."""
+    return eval("lambda _: rng.random()", {"rng": generator})  # noqa: S307
+
+
+@pytest.fixture(autouse=True)
+def unseeded_script():
+    """Gives the global generators seeds from the system, whatever other tests have done."""
+    state, bits = random.getstate(), np.random.get_bit_generator()
+    random.seed()
+    np.random.set_bit_generator(np.random.MT19937())
+    yield
+    random.setstate(state)
+    np.random.set_bit_generator(bits)
+
+
+@pytest.mark.parametrize("make", [random.Random, np.random.default_rng, np.random.RandomState])
+def test_a_copied_generator_is_told_only_if_it_is_used(read, make):
+    copied = make()
+    assert read(range(3)).map(lambda _: copied is None).count() == 3
+    with pytest.warns(MapReduceWarning, match=r"has a copy.*Options\(seed="):
+        read(range(3)).map(lambda _: copied.random()).collect()
+
+
+def test_a_dropped_seed_of_a_variable_is_told(read):
+    with pytest.warns(MapReduceWarning, match="global variable"):
+        read(range(3)).map(with_global(np.random.default_rng(42))).collect()
+
+
+@pytest.mark.parametrize("module", [random, np.random], ids=["random", "numpy"])
+def test_a_dropped_seed_of_a_module_is_told(read, module):
+    def seeds_itself(number):
+        module.seed(number)
+        return module.random()
+
+    module.seed(1)
+    assert read(range(3)).map(seeds_itself).count() == 3
+    with pytest.warns(MapReduceWarning, match=rf"{module.__name__}\.seed.*Options\(seed="):
+        read(range(3)).map(lambda _: module.random()).collect()
+
+
+def test_correct_programs_get_no_warning(read):
+    unseeded = with_global(np.random.default_rng())
+    own = [random.Random(number) for number in range(3)]
+
+    def trial(number):
+        made_here = np.random.default_rng(number).random()
+        return (
+            random.random(),
+            np.random.random(),
+            unseeded(number),
+            own[number].random(),
+            made_here,
+        )
+
+    assert read(range(3)).map(trial).count() == 3
+
+
+@pytest.mark.parametrize("draws", [0, 1, 5000])
+@pytest.mark.parametrize("seed", [None, 0, 42, 1 << 100, "a text"])
+def test_a_chosen_seed_is_recognised_after_draws(seed, draws):
+    generator = random.Random(seed)
+    for _ in range(draws):
+        generator.random()
+    assert is_seeded(generator) is (seed is not None)

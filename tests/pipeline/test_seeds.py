@@ -1,0 +1,283 @@
+"""With a seed, the figures depend on the script and its input alone."""
+
+import os
+import random
+import warnings
+from functools import partial
+
+import numpy as np
+import pytest
+
+from map_reduce import (
+    Cache,
+    Csv,
+    Files,
+    Options,
+    ServerInterface,
+    counter,
+    maps,
+    per_worker,
+    reducers,
+)
+from map_reduce.errors import ConfigError, MapError, MapReduceWarning
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning"),
+]
+
+SEED = Options(seed=42)
+
+IN_A_GLOBAL = np.random.default_rng(1)
+
+
+@pytest.fixture(scope="module")
+def servers(server, tmp_path_factory):
+    """Nodes with one, two and three workers. The last has a cache of its own."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MR_CACHE_FOLDER", str(tmp_path_factory.mktemp("cache")))
+        with (
+            ServerInterface(slots=1, quiet=True) as one,
+            ServerInterface(slots=3, quiet=True) as three,
+        ):
+            yield one, server, three
+
+
+def draw(item):
+    return random.random(), np.random.random()
+
+
+def draw_several(item):
+    for _ in range(3):
+        yield random.random()
+
+
+def draw_for_batch(items):
+    return np.random.random(len(items)).tolist()
+
+
+def flat(value):
+    """All floats in a result."""
+    if isinstance(value, dict):
+        return flat([*value.values()])
+    if isinstance(value, list | tuple):
+        return [number for part in value for number in flat(part)]
+    return [value] if isinstance(value, float) else []
+
+
+def write_project(folder):
+    """Two files of the same name and content, with many equal rows."""
+    for part in ("a", "b"):
+        (folder / part).mkdir(parents=True)
+        rows = "".join(f"u{number % 37},{number % 5}\n" for number in range(300))
+        (folder / part / "rows.csv").write_text(f"user,n\n{rows}")
+    return Csv(folder / "*" / "rows.csv")
+
+
+def everywhere(servers, tmp_path, run, seed=42):
+    """Return what ``run(server, files, options)`` gives, which must always be the same."""
+    here, there = write_project(tmp_path / "here"), write_project(tmp_path / "over" / "there")
+    one, two, three = servers
+    result = run(one, here, Options(seed=seed))
+    assert run(two, there, Options(seed=seed, on_bad_record="skip")) == result
+    for _ in ("stored", "reused"):
+        assert run(three, there, Options(seed=seed, cache=True)) == result
+    return result
+
+
+PIPELINES = {
+    "two steps": lambda rows: rows.map(draw).map(lambda row: (row, draw(row))),
+    "flat_map": lambda rows: rows.flat_map(draw_several).rebalance().map(lambda x: (x, draw(x))),
+    "branches": lambda rows: (
+        rows.map(draw).concat(rows.map(draw)).concat(rows.concat(rows).map(draw))
+    ),
+    "groups of groups": lambda rows: (
+        rows.group_by("user")
+        .flat_map(lambda group: [(at % 3, random.random()) for at in range(len(group[1]))])
+        .reduce_by_key(lambda key, values: (values, draw(key)))
+    ),
+    "join": lambda rows: (
+        rows.join(rows.distinct("user"), on="user").map(draw).distinct().sort(lambda _: 0)
+    ),
+    "random keys": lambda rows: rows.sort(draw).count_by(lambda _: random.randrange(50)).map(draw),
+    "batches": lambda rows: rows.count_by("user").concat(rows).map_batches(draw_for_batch, 64),
+    "calls": lambda rows: rows.distinct("user").map(draw, retry=2).sample(0.5),
+}
+
+
+@pytest.mark.parametrize("name", PIPELINES)
+def test_pipelines_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path, name):
+    def run(server, files, options):
+        return PIPELINES[name](server.read(files, options=options)).collect()
+
+    numbers = flat(everywhere(servers, tmp_path, run))
+    assert len(set(numbers)) == len(numbers) > 10
+
+
+@pytest.mark.parametrize("retry", [None, 2])
+def test_jobs_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path, retry):
+    def run(server, files, options):
+        options = Options(options.on_bad_record, cache=options.cache, seed=42, retry=retry)
+        with server.dataset(range(50)) as numbers:
+            job = server.startup(
+                [files, numbers, numbers],
+                lambda _, row: [(random.randrange(9), draw(row))],
+                lambda key, values: (value for value in (values, draw(key))),
+                options=options,
+            )
+            return job.result()
+
+    numbers = flat(everywhere(servers, tmp_path, run))
+    assert len(set(numbers)) == len(numbers) == 2 * (600 + 100 + 9)
+
+
+SAMPLES = {
+    "files": lambda rows: rows.sample(0.3, seed=1),
+    "distinct": lambda rows: rows.map(lambda row: row["user"]).distinct().sample(0.5, seed=1),
+    "equal counts": lambda rows: rows.count_by("user").map(lambda pair: pair[1]).sample(0.5, 1),
+    "join": lambda rows: rows.join(rows.distinct("user"), on="user").sample(0.3, seed=1),
+    "batches": lambda rows: rows.count_by("user").map_batches(list, 5).sample(0.5, seed=1),
+}
+
+
+@pytest.mark.parametrize("name", SAMPLES)
+def test_samples_are_the_same_everywhere_without_the_option(servers, tmp_path, name):
+    def run(server, files, options):
+        return sorted(SAMPLES[name](server.read(files, options=options)).collect(), key=repr)
+
+    assert 5 < len(everywhere(servers, tmp_path, run, seed=None)) < 300
+
+
+def test_a_sample_is_the_same_for_every_action(read):
+    numbers = read(range(40), options=SEED).flat_map(lambda n: range(10 * n, 10 * n + 10))
+    test = numbers.sample(0.2)
+    chosen = test.collect()
+    rest = numbers.join(test, on=lambda n: n, how="anti").collect()
+    assert sorted(chosen + rest) == [*range(400)]
+    assert test.take(5) == chosen[:5]
+    assert test.top(3) == chosen[:-4:-1]
+
+
+def test_results_of_a_job_are_known_by_their_keys(servers):
+    def run(server):
+        counts = server.startup(range(3000), lambda _, n: [(f"k{n % 99}", 1)], reducers.sum)
+        in_job = server.startup(
+            counts, lambda key, _: [(key, draw(key))], reducers.first, options=SEED
+        )
+        return server.read(counts, options=SEED).map(draw).collect(), in_job.result()
+
+    assert run(servers[0]) == run(servers[2])
+
+
+@pytest.mark.parametrize("cache", [True, Cache(version=1)], ids=["code", "version"])
+def test_another_seed_is_not_taken_from_the_cache(servers, cache):
+    def run(seed):
+        options, server = Options(seed=seed, cache=cache), servers[2]
+        items = server.read(range(5), options=options)
+        job = server.startup(range(5), lambda n, _: [(n, draw(n))], reducers.first, options=options)
+        return flat([items.map(draw).collect(), items.map(draw, retry=2).collect(), job.result()])
+
+    assert set(run(0)).isdisjoint(run(1))
+
+
+class Model:
+    def __init__(self):
+        self.noise = np.random.RandomState(5)
+
+    def draw(self):
+        return self.noise.normal()
+
+
+def test_all_carried_generators_are_seeded(servers):
+    def run(server):
+        closed, method, bits = np.random.default_rng(), Model().draw, np.random.Philox()
+
+        def trial(given, item, default=random.Random().gauss):  # noqa: B008
+            own = closed.random(), closed.spawn(1)[0].random(), float(bits.random_raw())
+            return *own, method(), given.random(), default(0, 1), IN_A_GLOBAL.random()
+
+        function = partial(trial, np.random.Generator(np.random.SFC64()))
+        return server.read([0] * 300, options=SEED).map(function).collect()
+
+    numbers = flat(run(servers[0]))
+    assert flat(run(servers[2])) == numbers
+    assert len(set(numbers)) == 7 * 300
+
+
+def test_a_set_up_takes_no_numbers_from_its_item(servers):
+    @per_worker
+    def model():
+        return random.random(), np.random.default_rng()
+
+    def trial(item):
+        before = random.random()
+        weight, noise = model()
+        return weight, (before, noise.random(), random.random())
+
+    one, three = (s.read(range(300), options=SEED).map(trial).collect() for s in servers[::2])
+    assert one == three
+    assert len({weight for weight, _ in one}) == 1
+    assert len(set(flat(one))) == 1 + 3 * 300
+
+
+def test_a_long_generator_is_not_disturbed_by_later_steps(read):
+    many = read([0], options=SEED).flat_map(lambda _: (random.random() for _ in range(10_000)))
+    assert many.filter(draw).collect() == many.collect()
+
+
+def test_a_killed_worker_changes_no_number(read, tmp_path):
+    mark = tmp_path / "has died"
+
+    def trial(number):
+        if number == 150 and not mark.exists():
+            mark.touch()
+            os._exit(1)
+        return draw(number)
+
+    trials = read(range(300), options=SEED).map(trial)
+    assert trials.collect() == trials.collect()
+    assert mark.exists()
+
+
+def test_a_failed_batch_loses_only_its_bad_item(read):
+    def invert(numbers):
+        counter("items").add(len(numbers))
+        return [1 / number for number in numbers]
+
+    options = Options(seed=1, on_bad_record="skip")
+    run = read(range(-10, 10), options=options).map_batches(invert, 8).start()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", MapReduceWarning)
+        assert run.result() == [1 / number for number in range(-10, 10) if number]
+    assert (run.skipped_total, run.counters["items"]) == (1, 19)
+
+
+def test_errors_show_items_and_steps_as_written(read):
+    steps = read([{"a": 1}], options=SEED).count_by("a").map(lambda pair: pair[1] / 0)
+    with pytest.raises(MapError, match=r"step 2, map\(lambda\).*: \(1, 1\)"):
+        steps.collect()
+
+
+def test_ready_made_steps_still_find_the_decimal_mark(read, tmp_path):
+    (tmp_path / "prices.csv").write_text("city;price\nRome;2,5\nRome;1,25\n")
+    prices = read(Files(tmp_path / "prices.csv"), options=SEED)
+    pairs = prices.map(maps.fields("city", number="price")).map(tuple)
+    assert pairs.reduce_by_key(reducers.sum).collect() == [("Rome", 3.75)]
+
+
+def test_draws_that_cannot_be_seeded_are_told(read):
+    items = read(range(20), options=SEED)
+    assert items.map(abs, concurrency=4).collect() == [*range(20)]
+    with pytest.warns(MapReduceWarning, match="side by side"):
+        items.map(draw, concurrency=4).collect()
+    pairs = items.map(lambda number: (0, number))
+    with pytest.warns(MapReduceWarning, match="combine draws"):
+        pairs.reduce_by_key(
+            lambda key, values: 0, lambda key, values: random.choice(values)
+        ).count()
+
+
+@pytest.mark.parametrize("seed", ["42", 1.5, True])
+def test_a_seed_is_a_whole_number(seed):
+    with pytest.raises(ConfigError, match="whole number"):
+        Options(seed=seed)
