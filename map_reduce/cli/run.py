@@ -56,6 +56,8 @@ def run_job(options: argparse.Namespace) -> int:
                 "the cache cannot see what a shell command depends on, so it does not work with "
                 "--mapper, --combiner and --reducer; leave out the flags of the cache, or use --map"
             )
+        if options.seed is not None:
+            raise ConfigError("--seed does not reach shell commands; leave it out, or use --map")
         if _limits_calls(options):
             raise ConfigError(
                 "a shell command gets all records of a task, so --concurrency, --rate, --retry and "

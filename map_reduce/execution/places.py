@@ -48,8 +48,11 @@ def _spell(key: Any) -> str:
     if key is None or isinstance(key, bytes):
         return repr(key and bytes(key))
     if isinstance(key, Real | Decimal):
+        number: Any = key
         with suppress(ValueError, OverflowError):  # NaN and the infinities have no ratio
-            ratio = key.as_integer_ratio() if hasattr(key, "as_integer_ratio") else (int(key), 1)
+            ratio = (
+                number.as_integer_ratio() if hasattr(key, "as_integer_ratio") else (int(number), 1)
+            )
             return "{:x}/{:x}".format(*ratio)
         return repr(float(key))
     if isinstance(key, tuple | list):

@@ -81,7 +81,7 @@ def find_generators(root: Any) -> list[Carried]:
 
 
 def _list_parts(value: Any) -> Iterable[Any]:
-    kind = type(value)
+    kind: Any = type(value)
     if kind is types.FunctionType:
         own = value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)
         return *own, *_list_used_globals(value)
@@ -99,7 +99,8 @@ def _list_parts(value: Any) -> Iterable[Any]:
     return attributes, *gc.get_referents(value)
 
 
-def _has_dict(kind: type) -> bool:
+@functools.lru_cache(maxsize=1024)
+def _has_dict(kind: Any) -> bool:
     descriptors = (vars(base)["__dict__"] for base in kind.__mro__ if "__dict__" in vars(base))
     return type(next(descriptors, None)) is types.GetSetDescriptorType
 

@@ -60,14 +60,17 @@ def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
     name = f"stage {read.stage}" if read.stage else planned.sources[read.source].name
     broadcasts = " and ".join(map(str, read.broadcasts))
     yield f"read {name}{f', if stage {broadcasts} is broadcast' if broadcasts else ''}"
-    shown = [op for op in feed.operations if not isinstance(op, _PREPARATIONS)]
-    shown = [op for op in shown if _name(op) != steps.HELPER]
-    if shown:
+    if shown := _list_shown(feed.operations):
         yield f"  {_describe_operations(shown)}"
 
 
 _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberTies)
 """Operations that belong to the output of their stage."""
+
+
+def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
+    own = (op for op in operations if not isinstance(op, _PREPARATIONS))
+    return [op for op in own if _name(op) != steps.HELPER]
 
 
 def _describe_operations(operations: list[plan.ItemOperation]) -> str:
@@ -93,13 +96,15 @@ def _name(part: plan.ItemOperation | plan.StageOutput) -> str:
 
 
 def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
+    if _name(output) == steps.HELPER:
+        return "put the items in a fixed order, for their random numbers"
     if isinstance(output, plan.StorePairs):
         return f"store with the keys of {_name(output)}"
     if not isinstance(output, plan.Shuffle):
         return "return the items" if is_last else "store the items"
     text = f"shuffle for {_name(output)}"
-    if isinstance(output, plan.CollectGroups) and output.operations:
-        return f"{text}, then {_describe_operations(list(output.operations))}"
+    if isinstance(output, plan.CollectGroups) and (shown := _list_shown(output.operations)):
+        return f"{text}, then {_describe_operations(shown)}"
     return f"{text}, combined in each map task" if _combines(output) else text
 
 

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
@@ -131,7 +131,7 @@ class _Rewriter:
     @cached_property
     def _sampled(self) -> set[Step]:
         """The steps that lead to a sample."""
-        found = {step for step in self._steps if isinstance(step, steps.SampleStep)}
+        found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
         for step in reversed(self._steps):
             found.update(step.inputs if step in found else ())
         return found
@@ -194,9 +194,9 @@ class _Rewriter:
             whole = steps.ConcatStep(steps.HELPER, step.place, (whole, marked))
         return _Items(whole, True, needs_order or not _shuffles(step), len(parts) - 1)
 
-    def _in_fixed_batches(self, step: Any, seeder: Seeder) -> Step:
+    def _in_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
         """Return a step for ``map_batches`` whose batches do not end where tasks do."""
-        operation = step.operation
+        operation: Any = cast(steps.ItemStep, step).operation
         numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
         groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), 0)
         batches: Step = _map(groups, placed_items.make_batch)

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import count
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -99,7 +100,8 @@ class _Planner:
         self._is_cached = is_cached
         self._stages: list[PlannedStage] = []
         self._sources: dict[steps.SourceFacts, int] = {}
-        self._functions = 0  # how many labels were made
+        self._labels = count(1)
+        self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
         self._numbers: dict[steps.Step, int] = {}
         ordered = steps.in_running_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
@@ -270,10 +272,8 @@ class _Planner:
 
     def _label(self, value: _Labelled, step: steps.Step) -> _Labelled:
         number = f"step {self._numbers[step]}, " if step in self._numbers else ""
-        self._functions += 1
-        return replace(
-            value, label=StepLabel(self._functions, f"{number}{step.name} at {step.place}")
-        )
+        label = next(self._helper_labels if step.name == steps.HELPER else self._labels)
+        return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
 
 
 def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarni
 
 def with_global(generator):
     """Return a function that draws from a global variable, as one of a script does."""
-    return eval("lambda _: rng.random()", {"rng": generator})  # noqa: S307
+    return eval("lambda _: rng.random()", {"rng": generator})
 
 
 @pytest.fixture(autouse=True)

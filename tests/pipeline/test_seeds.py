@@ -180,6 +180,25 @@ def test_another_seed_is_not_taken_from_the_cache(servers, cache):
     assert set(run(0)).isdisjoint(run(1))
 
 
+def test_a_sample_leaves_the_cached_calls_before_it_valid(servers, calls):
+    items = servers[2].read(range(8), options=Options(cache=Cache(version="calls")))
+    answers = items.map(calls.noting("ask"), concurrency=2)
+    assert answers.collect() == answers.sample(1).collect() == [*range(8)]
+    assert calls.count("ask") == 8
+
+
+def test_a_failed_call_is_replayed_with_its_numbers(read):
+    def fail(item):
+        raise ValueError(random.random())
+
+    run = read([0], options=SEED).map(fail).start()
+    with pytest.raises(MapError) as failed:
+        run.result()
+    with pytest.raises(ValueError, match=r"0\.\d+") as replayed:
+        run.replay()
+    assert str(replayed.value) in str(failed.value)
+
+
 class Model:
     def __init__(self):
         self.noise = np.random.RandomState(5)

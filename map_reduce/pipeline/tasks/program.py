@@ -269,7 +269,7 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
     get_key = key_function(operation.key)
     if operation.purpose == "count":
         return get_key
-    if operation.purpose == "group" and isinstance(operation.key, plan.PlanFunction):
+    if operation.purpose == "group" and issubclass(type(operation.key), plan.PlanFunction):
         return lambda placed: (get_key(placed), placed.item)  # a group has a place of its own
     if operation.purpose in ("group", "top"):
         return lambda item: (get_key(item), item)
