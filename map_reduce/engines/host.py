@@ -47,6 +47,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput, LocalSource
+from map_reduce.pickling.working_folder import current_folder
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
 from map_reduce.workers.interface import Assignment, OutputData
@@ -104,7 +105,8 @@ class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
 
 @cache
 def _compute_site(pid: int) -> str:
-    facts = platform.node(), os.getuid(), os.getcwd(), sys.executable, sorted(os.environ.items())
+    folder = current_folder()
+    facts = platform.node(), os.getuid(), folder, sys.executable, sorted(os.environ.items())
     return hashlib.sha256(ascii(facts).encode()).hexdigest()[:16]
 
 

@@ -51,6 +51,7 @@ from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_warnings import warnings_so_far
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -180,7 +181,7 @@ class UserCodeFailure(Exception):
         if self.kind is ReduceError and attempt.phase == "map":  # a small job has only this task
             attempt = replace(attempt, phase="map and reduce")
         lines.append(f"  {format_attempt(node, attempt)}")
-        lines += [f"  {text}" for text in (advice, PROCESS.explain(error)) if text]
+        lines += [f"  {text}" for text in (advice, *_list_explanations(error)) if text]
         if error is not None:
             lines += call_hint(self.kind, error)
             lines += format_frames(error.__traceback__)
@@ -193,6 +194,12 @@ class UserCodeFailure(Exception):
         return Failure(
             self.kind.__name__, sanitize_text("\n".join(lines)), pickled_error, call=call
         )
+
+
+def _list_explanations(error: BaseException | None) -> list[str]:
+    """Say in what this process differs from the script. A failed job raises no warnings of it."""
+    texts, explanation = [text for _, text in warnings_so_far()], PROCESS.explain(error)
+    return texts if any(explanation in text for text in texts) else [explanation, *texts]
 
 
 def _pickle_error(error: BaseException) -> bytes:

@@ -3,6 +3,7 @@
 Before the functions are unpickled, their *code bundle* is loaded, which the client has made
 (``shipping/bundle.py``). The steps are::
 
+    folder         the script's working folder, if the node sees it          (working_folder.py)
     settings       environment, argv, import path                            (process_settings.py)
     finder         serves the sources in the bundle, before any other        (module_loader.py)
     imports        of the modules that the script had loaded, in its order
@@ -22,7 +23,7 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import buffers, changes, process_settings, rebuild
+from map_reduce.pickling import buffers, changes, process_settings, rebuild, working_folder
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
 from map_reduce.pickling.process_state import PROCESS
@@ -36,9 +37,10 @@ TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
-    from map_reduce.pickling import restoring
+    from map_reduce.pickling import relative_paths, restoring
 else:
     machinery = LazyModule("cloudpickle.cloudpickle")
+    relative_paths = LazyModule("map_reduce.pickling.relative_paths")
     restoring = LazyModule("map_reduce.pickling.restoring")
 
 
@@ -103,6 +105,8 @@ def _load_bundle(bundle: CodeBundle) -> None:
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
     PROCESS.variables = {} if bundle.is_private else bundle.variables
+    if (stamp := bundle.settings.get("folder")) is not None:  # earlier releases send none
+        _enter_folder(stamp)
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
     for file, pieces in bundle.lines.items():
@@ -115,10 +119,12 @@ def _load_bundle(bundle: CodeBundle) -> None:
     if bundle.sources:
         if (added := bundle.installed.get("builtins")) is not None:  # modules can use these names
             changes.change_installed({"builtins": added})
+        PROCESS.is_importing = True
         with process_settings.preserve_randomness():
             for source in bundle.sources:
                 if source.is_loaded:
                     importlib.import_module(source.name)
+        PROCESS.is_importing = False
     process_settings.apply_remaining_settings(bundle.settings)
     changes.change_installed(bundle.installed)
     for name, changed in bundle.changes.items():
@@ -135,6 +141,13 @@ def _load_bundle(bundle: CodeBundle) -> None:
             continue
         for name, value in rest.items():
             vars(main).setdefault(name, value)
+
+
+def _enter_folder(stamp: working_folder.FolderStamp) -> None:
+    problem = working_folder.enter_folder(stamp)
+    if problem and PROCESS.node:  # a replay just stays in the folder of its command
+        PROCESS.folder_problem, PROCESS.node_folder = problem, working_folder.current_folder()
+        relative_paths.watch_relative_paths()
 
 
 class _InspectableUnpickler(pickle._Unpickler):

@@ -19,7 +19,6 @@ import importlib
 import io
 import pickle
 import types
-import warnings
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -30,6 +29,7 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_warnings import warn
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -102,10 +102,10 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
                 delattr(owner, name)
             continue
         if isinstance(change, dict) and (current is None or current is NotImplemented):
-            warnings.warn(
+            warn(
                 f"{getattr(owner, '__name__', type(owner).__name__)}.{name} is not as the script "
                 "has set it, because its value cannot be pickled",
-                stacklevel=2,
+                of_process=True,
             )
         value = _apply_to_value(current, change)
         if value is not current:
@@ -195,8 +195,8 @@ def _apply_or_warn(changes: Mapping[str, Any], module: types.ModuleType) -> None
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  it may need a package that only the script has
-            warnings.warn(
-                f"{module.__name__}.{name} is not as the script has changed it, because this node "
+            warn(
+                f"{module.__name__}.{name} is not as the script has changed it, because a node "
                 f"cannot load the change: {type(error).__name__}: {error}",
-                stacklevel=2,
+                of_process=True,
             )

@@ -130,7 +130,7 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
 
     def _record_failure(self, line: int, error: BaseException) -> None:
         file = os.path.basename(self._source.file or self._source.name)
-        PROCESS.problems.append(ImportFailure(file, line, f"{type(error).__name__}: {error}"))
+        PROCESS.problems.append(ImportFailure(file, line, PROCESS.describe(error)))
 
 
 def _failing_line(code: types.CodeType, error: BaseException) -> int:

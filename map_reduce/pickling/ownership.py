@@ -21,6 +21,11 @@ import sys
 import types
 from collections.abc import Iterator
 
+from map_reduce.pickling.working_folder import current_folder
+
+_NO_FOLDER = os.path.join(os.devnull, "")
+"""No file is below this path. It stands for a current folder that was deleted."""
+
 THIS_LIBRARY = __name__.partition(".")[0]
 
 
@@ -112,7 +117,7 @@ def _project_folder() -> str:
     script, spec = getattr(main, "__file__", None), getattr(main, "__spec__", None)
     is_tool = spec is not None and spec.name.partition(".")[0] in sys.stdlib_module_names
     if is_tool or not isinstance(script, str):
-        return os.path.join(os.getcwd(), "")
+        return os.path.join(current_folder(), "") or _NO_FOLDER
     return os.path.join(os.path.dirname(os.path.abspath(script)), "")
 
 

@@ -36,6 +36,7 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.descriptors import raise_open_files_limit
 from map_reduce.util.environment import import_path
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_warnings import warn
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -253,7 +254,10 @@ def _set_locale(setting: str) -> None:
     try:
         locale.setlocale(locale.LC_ALL, setting or "C")
     except locale.Error:
-        warnings.warn(f"this node does not have the script's locale, {setting}", stacklevel=2)
+        warn(
+            f"a node does not have the script's locale, {setting}. Install it on every node",
+            of_process=True,
+        )
 
 
 def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any] | None:
@@ -288,10 +292,10 @@ def _decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
-            warnings.warn(
-                f"{name} is not as in the script, because this node cannot load it: "
+            warn(
+                f"{name} is not as in the script, because a node cannot load it: "
                 f"{type(error).__name__}: {error}",
-                stacklevel=2,
+                of_process=True,
             )
     return options
 

@@ -11,6 +11,12 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from map_reduce.pickling.working_folder import as_relative_path, current_folder
+
+_DELETED = "a folder that was deleted"
+
+_CAUSES_MAX = 10
+
 
 class ImportFailure(NamedTuple):
     """A statement in a user's module that failed here, but not in the script."""
@@ -25,6 +31,8 @@ class ProcessState:
 
     def __init__(self) -> None:
         self.is_worker = False
+        self.node = ""
+        """The address of the node that has started this process, if one has."""
         self.tell_node: Callable[[Any], None] = lambda message: None
         """Sends a frame to the node, if this is a worker."""
         self.holds_values = False
@@ -52,6 +60,14 @@ class ProcessState:
         """Whether this process has the script's environment variables."""
         self.variables: Mapping[str, str | None] = {}
         """Otherwise those that came with the job."""
+        self.folder_problem = ""
+        """Why this process could not enter the script's folder (``working_folder.py``)."""
+        self.node_folder = ""
+        """Then the folder in which it has stayed."""
+        self.relative_path = ""
+        """The first relative path that the functions have used there (``relative_paths.py``)."""
+        self.is_importing = False
+        """Whether the modules that the script had loaded are being imported."""
         self.aliases: dict[str, str] = {}
         """This run's tokens, by those of earlier runs (``aliases.py``)."""
         self.provisional_classes: set[type] = set()
@@ -99,21 +115,41 @@ class ProcessState:
                 "variable for the node, and add its name to MR_WORKER_VARIABLES if it looks "
                 "secret; or read it in the script, and use its value in the function"
             )
-        if isinstance(error, FileNotFoundError) and not self.is_private:
-            name = error.filename
-            if isinstance(name, str) and not os.path.isabs(name):
-                return (
-                    f"{name} is looked for in the folder of this node, not in that of the script. "
-                    "Read it in the script, and use its contents in the function; or give the full "
-                    "path of a file that all nodes have"
-                )
         if self.problems and isinstance(error, NameError | AttributeError | ImportError):
             failures = "; ".join(f"{p.text} ({p.file}, line {p.line})" for p in self.problems[:3])
             return (
                 "some modules of the script could not be imported completely on this node: "
                 f"{failures}"
             )
-        return ""
+        return self.explain_folder(error)
+
+    def describe(self, error: BaseException) -> str:
+        """Return the type and the text of an error, with the folder if that can be the reason."""
+        text, folder = f"{type(error).__name__}: {error}", self.explain_folder(error)
+        return f"{text} ({folder})" if folder else text
+
+    def explain_node_folder(self) -> str:
+        """Say that this process is not in the script's folder, and what to write."""
+        return (
+            f"On node {self.node}, relative paths start at {self.node_folder or _DELETED}, because "
+            f"{self.folder_problem}. Give a full path that all nodes can use, or read and write "
+            "the file in the script"
+        )
+
+    def explain_folder(self, error: BaseException | None) -> str:
+        """Name the working folder, if the error can be about a relative path."""
+        folder = current_folder()
+        is_foreign = bool(self.folder_problem) and folder == self.node_folder
+        path = _find_relative_path(error)
+        if not is_foreign:
+            return path and f"the relative path {path!r} starts at {folder or _DELETED}"
+        # Not all libraries name the file, or raise an OSError.
+        is_unnamed = (
+            isinstance(error, OSError)
+            and error.filename is None
+            and (isinstance(error, FileNotFoundError) or "directory" in str(error))
+        )
+        return self.explain_node_folder() if path or is_unnamed or self.relative_path else ""
 
     def _find_file(self, name: str) -> str | None:
         """Return the file from which a module would be imported, without running it."""
@@ -128,6 +164,19 @@ class ProcessState:
                 return None
             path = spec.submodule_search_locations
         return None if spec is None else spec.origin
+
+
+def _find_relative_path(error: BaseException | None) -> str:
+    """Return the relative path that an error or one of its causes names, or ""."""
+    for _ in range(_CAUSES_MAX):
+        if error is None:
+            break
+        if isinstance(error, OSError) and (
+            path := as_relative_path(error.filename) or as_relative_path(error.filename2)
+        ):
+            return path
+        error = error.__cause__ or error.__context__
+    return ""
 
 
 def _is_from_environ(error: KeyError) -> bool:

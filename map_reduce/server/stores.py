@@ -27,10 +27,11 @@ if TYPE_CHECKING:
 
 
 def resolve_data_folder(config: NodeConfig) -> NodeConfig:
-    """Return the settings with the folder that really holds the data."""
+    """Return the settings with the folder that really holds the data. Its path is absolute, because
+    worker processes get paths below it, and have another working folder."""
     if config.data_folder is None:
         return config
-    return replace(config, data_folder=choose_data_folder(config.data_folder))
+    return replace(config, data_folder=choose_data_folder(config.data_folder.absolute()))
 
 
 def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> BlockStore:

@@ -22,12 +22,11 @@ import pickle
 import sys
 import threading
 import types
-import warnings
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from map_reduce.errors import FunctionError
+from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.pickling import arrival, buffers, classes, markers, process_settings, rebuild
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
@@ -36,6 +35,7 @@ from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.pickling.stand_ins import installed_stand_ins
+from map_reduce.pickling.working_folder import stamp_folder
 from map_reduce.shipping import bytecode, monkeypatches, script
 from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.shipping.installed_imports import select_packages
@@ -47,6 +47,7 @@ from map_reduce.shipping.process_objects import (
 )
 from map_reduce.util import environment
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_warnings import warn
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -122,7 +123,7 @@ def pickle_with_bundle(
     try:
         pickled = _build_pickle(value, builder, private)
         shared = builder.shared_after_all
-    except (FunctionError, MemoryError):
+    except (FunctionError, MemoryError, MapReduceWarning):
         raise
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
         shared = None
@@ -313,6 +314,7 @@ class BundleBuilder:
         for (module, *path), value in monkeypatches.changed_by_script():
             self._add_change(module, path, value)
         settings = process_settings.capture_settings(self.pickle_value)
+        settings["folder"] = stamp_folder()
         self._walk_all()
         for (module, *path), value in self._sources.added_attributes():
             self._add_change(module, path, value)
@@ -419,11 +421,10 @@ class BundleBuilder:
                     break
             self._walk_all()
         for function, variable in self._snapshot.stale_caches(reached):
-            warnings.warn(
+            warn(
                 f"{function} has cached results, and the script sets {variable}, which it uses. "
                 "Workers compute these results again, with the present value. Call "
-                f"{function}.cache_clear() before the job, so that the script does the same",
-                stacklevel=2,
+                f"{function}.cache_clear() before the job, so that the script does the same"
             )
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         try:
@@ -591,10 +592,9 @@ class BundleBuilder:
         except FunctionError:  # the functions may not use it
             problem = "is too large to be sent"
         if problem:
-            warnings.warn(
+            warn(
                 f"{'.'.join((module, *path))} {problem}: map and reduce see it as the import "
-                "makes it, and not as the script has changed it",
-                stacklevel=2,
+                "makes it, and not as the script has changed it"
             )
             return
         changes = self._installed.setdefault(module, {})

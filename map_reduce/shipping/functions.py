@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.counters import PlainSum
-from map_reduce.errors import FunctionError
+from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.job import Job
 from map_reduce.shipping.bundle import pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
@@ -62,7 +62,7 @@ def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
     functions: tuple[Any, ...] = tuple(getattr(job, role) for role in _ROLES)
     try:
         return dumps(_mark_sums(*functions))
-    except (MemoryError, FunctionError):
+    except (MemoryError, FunctionError, MapReduceWarning):
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
         bare = drop_unused_attributes(functions, lambda value: pickling_error(value, dumps) is None)

@@ -56,22 +56,33 @@ class WarningLog:
 
 _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=None)
 
+_process_log: WarningLog | None = None
+"""In a worker process: the warnings that belong to no attempt, such as those that arise while it
+loads its job's functions. They hold for all of its attempts, so each of these reports them."""
 
-def warn(text: str, *, subject: str = "") -> None:
+
+def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
     """Tell the user what was seen, and what to write.
 
     Args:
         subject: the same for all warnings that say the same, such as "stray quotes". The default is
             the text.
+        of_process: the cause arises once in a worker process, and holds for all its later attempts.
 
     Raises:
         MapReduceWarning: in the script, if the user's filter turns warnings into errors.
     """
-    log = _log.get()
+    log = (_process_log or _log.get()) if of_process else (_log.get() or _process_log)
     if log is None:
         raise_warning(text)
     else:
         log.add(subject or text, text)
+
+
+def log_warnings_of_process() -> None:
+    """Keep the warnings that arise outside an attempt, because this process is a worker."""
+    global _process_log
+    _process_log = WarningLog(raises=False)
 
 
 @contextmanager
@@ -91,9 +102,8 @@ def no_warnings() -> AbstractContextManager[WarningLog]:
 
 
 def warnings_so_far() -> Warnings:
-    """Return what the innermost :func:`logged_warnings` has collected."""
-    log = _log.get()
-    return () if log is None else log.as_tuple()
+    """Return what the innermost :func:`logged_warnings` and the process have collected."""
+    return join_warnings(*(log.as_tuple() for log in (_process_log, _log.get()) if log))
 
 
 def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:

@@ -260,15 +260,6 @@ def test_an_installed_object_whose_parts_cannot_be_loaded_stays_the_same(monkeyp
     assert context.shared is shared
 
 
-def test_a_missing_file_beside_the_script_is_explained_on_a_cluster():
-    here = process_state.ProcessState()
-    missing = FileNotFoundError(2, "No such file or directory", "data/a.csv")
-    assert "data/a.csv is looked for in the folder of this node" in here.explain(missing)
-    assert here.explain(FileNotFoundError(2, "No such file or directory", "/data/a.csv")) == ""
-    here.is_private = True
-    assert here.explain(missing) == ""
-
-
 @pytest.mark.parametrize("mode", ["r", "r+", "a+"])
 def test_a_copy_of_an_open_file_can_only_be_read(tmp_path, mode):
     path = tmp_path / "notes.txt"

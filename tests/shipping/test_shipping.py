@@ -14,6 +14,7 @@ import sys
 import textwrap
 import threading
 import types
+import warnings
 import weakref
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ import pytest
 from cloudpickle.cloudpickle import list_registry_pickle_by_value
 
 from map_reduce import pickling
-from map_reduce.errors import FunctionError, InputTypeError
+from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.job import Job
 from map_reduce.pickling import arrival
 from map_reduce.pickling.pickler import ValuePickler, dump_bytes
@@ -31,6 +32,7 @@ from map_reduce.shipping import functions as shipping
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import MANY_MODULES, digest_of_imports, slow_imports
 from map_reduce.shipping.items import pickle_items, unpickle
+from map_reduce.util.user_warnings import logged_warnings
 
 connection = sqlite3.connect(":memory:")
 connection.close()
@@ -504,7 +506,10 @@ def test_a_package_with_too_large_a_change_is_sent_without_it(monkeypatch):
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 19)
     place = ("string", "digits"), much
     monkeypatch.setattr("map_reduce.shipping.monkeypatches.changed_by_script", lambda: [place])
-    with pytest.warns(UserWarning, match=r"string\.digits is too large to be sent"):
+    with pytest.warns(MapReduceWarning, match=r"string\.digits is too large to be sent"):
+        pickle_functions(Job(fine, fine))
+    with warnings.catch_warnings(), logged_warnings(raises=True), pytest.raises(MapReduceWarning):
+        warnings.simplefilter("error")
         pickle_functions(Job(fine, fine))
 
 

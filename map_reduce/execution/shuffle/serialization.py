@@ -25,6 +25,7 @@ from collections.abc import Sequence
 from typing import Any, BinaryIO
 
 from map_reduce.errors import FunctionError, MapReduceError
+from map_reduce.pickling import PROCESS
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.native import compiled
@@ -111,7 +112,7 @@ def load(
     except MemoryError:
         raise
     except (Exception, SystemExit) as error:  # modules are imported here, and can do anything
-        raise kind(f"{description} cannot be unpickled: {type(error).__name__}: {error}") from error
+        raise kind(f"{description} cannot be unpickled: {PROCESS.describe(error)}") from error
 
 
 def explain_unpicklable(value: Any, role: str, reason: str) -> str:

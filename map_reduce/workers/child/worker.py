@@ -62,6 +62,7 @@ from map_reduce.util.descriptors import signal_on_close
 from map_reduce.util.environment import set_worker_share
 from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.native import compiled
+from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
 from map_reduce.workers.child.leftovers import Leftovers, file_identity
@@ -165,7 +166,8 @@ class WorkerProcess:
 
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
-        PROCESS.tell_node = self._connection.send
+        PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
+        log_warnings_of_process()
         signal.signal(CLEAN_UP_SIGNAL, self._clean_up)
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._run_watcher, ())

@@ -1,0 +1,176 @@
+"""Functions run in the script's folder. If their node does not see it, the run says so."""
+
+from __future__ import annotations
+
+import glob
+import importlib
+import os
+import shutil
+import sqlite3
+import sys
+import tarfile
+import tempfile
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from map_reduce import ServerInterface, per_worker
+from map_reduce.errors import MapError, MapReduceWarning
+from map_reduce.pickling import process_settings, working_folder
+from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.shipping import bundle
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    return tmp_path_factory.mktemp("home")
+
+
+@pytest.fixture(scope="module")
+def cluster(home):
+    """A node that was started in ``home``, with a relative path as its data folder."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(home)
+        patch.setenv("MR_DATA_FOLDER", "data")
+        nodes = LocalCluster(1, slots=2)
+    with nodes, ServerInterface(str(nodes.nodes[0].address), quiet=True) as server:
+        yield server
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rate.txt").write_text("5")
+    return tmp_path
+
+
+@pytest.fixture
+def unseen(monkeypatch):
+    """The script runs on another machine, where its folder has the same path and inode."""
+    path, inode, *_ = working_folder.stamp_folder()
+    monkeypatch.setattr(bundle, "stamp_folder", lambda: (path, inode, "another machine", ""))
+
+
+@pytest.fixture
+def settings(project, monkeypatch):
+    """A module of the user that reads a file when it is imported."""
+    Path("own_settings.py").write_text(
+        "from pathlib import Path\n"
+        "RATE = Path('rate.txt').read_text()\n"
+        "Path('imports').mkdir(exist_ok=True)\n"
+        "def rate(item): return RATE\n"
+    )
+    monkeypatch.syspath_prepend(project)
+    yield importlib.import_module("own_settings")
+    del sys.modules["own_settings"]
+
+
+def run(server, function, item=0, **limits):
+    """Return the function's result for one item, and the warnings of the run."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        [result] = server.read([item]).map(function, **limits).collect()
+    return result, [str(each.message) for each in caught if each.category is MapReduceWarning]
+
+
+def test_each_job_runs_in_the_folder_that_the_script_had_at_submission(cluster, project, home):
+    def report(number, item):
+        Path(f"report-{number}").write_text(Path("name").read_text())
+        yield Path("name").read_text(), len(item)
+
+    jobs = {}
+    for name in ("first", "second"):
+        (project / name).mkdir()
+        os.chdir(project / name)
+        Path("name").write_text(name)
+        items = [os.urandom(1 << 20) for _ in range(3)]  # they lie in the node's data folder
+        jobs[name] = cluster.startup(items, report, lambda key, sizes: sum(sizes))
+    for name, job in jobs.items():
+        assert job.result() == {name: 3 << 20}
+        assert [file.read_text() for file in (project / name).glob("report-*")] == [name] * 3
+    assert not [*home.glob("report-*")]
+
+
+def test_imports_set_ups_and_concurrent_calls_run_there_too(cluster, settings):
+    rate = per_worker(lambda: Path("rate.txt").read_text())
+    os.rmdir("imports")
+    assert run(cluster, lambda item: rate() + settings.rate(item), concurrency=2) == ("55", [])
+    assert os.path.isdir("imports")
+
+
+def test_an_engine_runs_functions_there_and_stays_in_its_own_folder(project):
+    with ThreadPoolExecutor(1) as pool, ServerInterface(pool, quiet=True) as server:
+        assert run(server, lambda _: os.getcwd()) == (str(project), [])
+        os.mkdir("inner")
+        os.chdir("inner")
+        job = server.startup([0], lambda *_: [(os.getcwd(), 1)], lambda key, values: 1)
+        os.chdir(project)
+        assert job.result() == {str(project / "inner"): 1}
+        assert os.getcwd() == str(project)
+
+
+def list_in_a_thread(_):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(os.listdir).result()
+
+
+USES = {
+    "write": lambda name: Path(name).write_text(""),
+    "exists": os.path.exists,
+    "glob": lambda name: glob.glob("*.csv"),
+    "absolute": lambda name: os.path.abspath(name),
+    "makedirs": lambda name: os.makedirs(f"{name}s/inner"),
+    "archive": lambda name: tarfile.open(f"{name}.tar", "w").close(),
+    "database": lambda name: sqlite3.connect(f"{name}.db").close(),
+    "thread": list_in_a_thread,
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_relative_path_on_another_machine_causes_one_warning(cluster, unseen, home, use):
+    _, [text] = run(cluster, USES[use], "part")
+    assert f"relative paths start at {home}, because" in text
+
+
+def test_a_job_without_relative_paths_gets_no_warning(cluster, unseen, settings):
+    def work(item):
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "a", "b").mkdir(parents=True)
+            os.symlink("b", Path(folder, "a", "link"))
+            shutil.copytree(Path(folder, "a"), Path(folder, "copy"), symlinks=True)
+        sqlite3.connect(":memory:").close()
+        importlib.import_module("multiprocessing.process")  # it asks for the working folder
+        os.chdir("/")
+        return settings.rate(item), os.path.relpath("a/b", "a"), os.path.isdir("dev"), open
+
+    assert run(cluster, work) == (("5", "b", True, open), [])
+
+
+def test_an_error_on_another_machine_names_the_folder_once(cluster, unseen, home):
+    with pytest.raises(MapError, match="No such file") as raised:
+        run(cluster, lambda _: Path("rate.txt").read_text())
+    assert str(raised.value).count(f"relative paths start at {home}, because") == 1
+
+
+def test_a_script_whose_folder_was_deleted_runs_jobs(cluster, project):
+    os.mkdir("gone")
+    os.chdir("gone")
+    (project / "gone").rmdir()
+    assert run(cluster, lambda item: item + 1) == (1, [])
+    _, [text] = run(cluster, lambda _: os.path.exists("rate.txt"))
+    assert "the script's working folder was deleted" in text
+
+
+def test_a_setting_that_a_worker_cannot_apply_is_told_in_the_script(cluster, monkeypatch):
+    capture = process_settings.capture_settings
+    monkeypatch.setattr(
+        process_settings, "capture_settings", lambda dumps: capture(dumps) | {"locale": "xx_XX"}
+    )
+    _, [text] = run(cluster, abs)
+    assert "does not have the script's locale, xx_XX" in text
+    with pytest.raises(MapError, match="does not have the script's locale"):
+        run(cluster, lambda item: 1 / item)

@@ -1,0 +1,98 @@
+"""A folder is the script's only if it is the very same one."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from map_reduce.pickling import working_folder
+from map_reduce.pickling.process_state import ProcessState
+from map_reduce.pickling.working_folder import enter_folder, stamp_folder
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """The working folder. It and the variable that names it are restored afterwards."""
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("PWD", "/")
+    working_folder._find_server.cache_clear()
+    yield tmp_path / "project"
+    working_folder._find_server.cache_clear()
+
+
+def become_machine(monkeypatch, boot, file_system):
+    device = os.stat(os.curdir).st_dev
+    mounts = f"36 35 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - {file_system} rw\n"
+    files = {"mountinfo": mounts, "boot_id": boot}
+    monkeypatch.setattr(
+        working_folder, "_read_system_file", lambda path: files[os.path.basename(path)]
+    )
+    working_folder._find_server.cache_clear()
+
+
+def test_a_folder_is_entered_although_its_files_have_changed(project):
+    stamp = stamp_folder()
+    (project / "new").touch()
+    os.chdir("/")
+    assert enter_folder(stamp) == ""
+    assert os.getcwd() == os.environ["PWD"] == str(project)
+
+
+def test_another_folder_of_the_same_name_is_not_entered(project):
+    stamp = stamp_folder()
+    os.chdir("/")
+    project.rename(project.with_name("moved"))
+    assert enter_folder(stamp) == f"it does not see the script's folder {project}"
+    project.mkdir()
+    assert "is not the script's folder of that name" in enter_folder(stamp)
+    assert os.getcwd() == "/"
+
+
+@pytest.mark.parametrize(
+    ("here", "there", "is_shared"),
+    [
+        ("ext4 /dev/sda1", "ext4 /dev/sda1", False),
+        ("nfs4 files:/home", "nfs4 files:/home", True),
+        ("nfs4 files:/home", "nfs4 backup:/home", False),
+    ],
+)
+def test_another_machine_shares_a_folder_only_through_a_file_server(
+    project, monkeypatch, here, there, is_shared
+):
+    become_machine(monkeypatch, "one", here)
+    stamp = stamp_folder()
+    become_machine(monkeypatch, "another", there)
+    os.chdir(project.parent)
+    assert (enter_folder(stamp) == "") is is_shared
+    assert (os.getcwd() == str(project)) is is_shared
+
+
+def test_a_folder_that_is_closed_to_the_user_is_not_entered(project):
+    stamp, user = stamp_folder(), os.geteuid()
+    os.chdir("/")
+    project.chmod(0)
+    os.seteuid(user or 65534)
+    try:
+        problem = enter_folder(stamp)
+    finally:
+        os.seteuid(user)
+        project.chmod(0o700)
+    assert f"no permission to enter the script's folder {project}" in problem
+    assert os.getcwd() == "/"
+
+
+def test_a_deleted_folder_serves_only_a_process_that_is_in_it(project):
+    project.rmdir()
+    stamp = stamp_folder()
+    assert enter_folder(stamp) == ""
+    os.chdir("/")
+    assert enter_folder(stamp) == "the script's working folder was deleted"
+
+
+def test_an_error_about_a_relative_path_names_the_folder(project):
+    wrapped = RuntimeError("no settings")
+    wrapped.__cause__ = PermissionError(13, "Permission denied", "a.csv")
+    assert ProcessState().explain(wrapped) == f"the relative path 'a.csv' starts at {project}"
+    assert ProcessState().explain(PermissionError(13, "Permission denied", "/a.csv")) == ""
