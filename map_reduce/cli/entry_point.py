@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from map_reduce.cli.exit_status import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
 from map_reduce.cli.logs import set_up_logging
 from map_reduce.cli.parser import build_parser
-from map_reduce.errors import ConfigError, MapReduceError
+from map_reduce.errors import ConfigError, MapReduceError, MapReduceWarning
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -42,7 +42,7 @@ def _run_command(arguments: Sequence[str]) -> int:
     except ConfigError as error:
         print(f"map-reduce: {error}", file=sys.stderr)
         return EXIT_USAGE
-    except MapReduceError as error:
+    except (MapReduceError, MapReduceWarning) as error:  # a warning only with -W error
         print(f"map-reduce: {error}", file=sys.stderr)
         return EXIT_FAILED
     except KeyboardInterrupt:

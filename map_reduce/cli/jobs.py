@@ -17,6 +17,7 @@ from map_reduce.cli.output import (
     Printer,
     check_bad_records_file,
     choose_style,
+    plain_warnings,
     prepare_output,
     write_summary,
 )
@@ -56,7 +57,7 @@ def fetch_results(options: argparse.Namespace) -> int:
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)
-    with _open_results(options.address, options.certs_folder, options.job) as job:
+    with plain_warnings(), _open_results(options.address, options.certs_folder, options.job) as job:
         if options.output is None:
             layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
             Printer(style, layout, options.top).print(job.stream())

@@ -258,8 +258,7 @@ def write_summary(job: JobControl, out: TextIO) -> None:
     for name, count in sorted(job.counters.items()):
         out.write(f"map-reduce: {name}: {count:,}\n")
     if total := job.skipped_total:
-        what = "bad record or key was" if total == 1 else "bad records and keys were"
-        out.write(f"map-reduce: {total:,} {what} left out:\n")
+        out.write("map-reduce: left out:\n")  # a warning has told their number, before any result
         skipped = job.skipped
         for where, record, error in skipped:
             out.write(f"  {where}{': ' if record else ''}{record}: {error}\n")

@@ -12,6 +12,7 @@ import threading
 from typing import Protocol, TypeVar
 
 from map_reduce.errors import UserCodeError
+from map_reduce.util.user_warnings import logged_warnings, warn
 
 _Result_co = TypeVar("_Result_co", covariant=True)
 
@@ -48,12 +49,15 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
             loop.call_soon_threadsafe(finished.set)
 
     # A daemon, so that a request to a silent node does not delay the end of the program.
-    run = contextvars.copy_context().run
+    with logged_warnings(raises=False) as warnings:  # the thread does not know the user's line
+        run = contextvars.copy_context().run
     threading.Thread(target=run, args=(fetch,), name="map-reduce-await", daemon=True).start()
     try:
         await finished.wait()
     finally:
         stop.set()
+    for subject, text in warnings.as_tuple():
+        warn(text, subject=subject)
     try:
         return outcome.result()
     except UserCodeError as error:

@@ -25,13 +25,13 @@ from map_reduce.client.results.reader import ResultReader
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
-from map_reduce.messages import BlockRef, JobStatus
+from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyLogger, LazyModule
-from map_reduce.util.user_warnings import WarningLog
+from map_reduce.util.user_warnings import warn, warnings_so_far
 
 if TYPE_CHECKING:
-    from map_reduce.client import explain, interrupts, notebook
+    from map_reduce.client import explain, interrupts, job_warnings, notebook
     from map_reduce.client.explain import Explanation, JobReport
     from map_reduce.client.history import logs, records, replay
     from map_reduce.client.history.logs import LogLine
@@ -42,6 +42,7 @@ else:  # a small job that succeeds needs none of these
     explain = LazyModule("map_reduce.client.explain")
     interrupts = LazyModule("map_reduce.client.interrupts")
     notebook = LazyModule("map_reduce.client.notebook")
+    job_warnings = LazyModule("map_reduce.client.job_warnings")
     left_out = LazyModule("map_reduce.client.results.bad_records")
     logs = LazyModule("map_reduce.client.history.logs")
     records = LazyModule("map_reduce.client.history.records")
@@ -102,7 +103,7 @@ class JobControl(StoredInput):
         self._results: Any = None  # set by the subclass when it has fetched them
         self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
         self._has_shown_report = False
-        self._warnings = WarningLog(raises=True)
+        self._told = {subject for subject, _ in warnings_so_far()}  # while it was submitted
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} {self.id}>"
@@ -187,7 +188,7 @@ class JobControl(StoredInput):
             if isinstance(self._bad_records, MapReduceError) and self._monitor.is_released:
                 raise self._bad_records
             if not isinstance(self._bad_records, left_out.BadRecords):
-                tally = self._await_success(start_s, timeout_s).tally
+                tally = self._await_success(start_s, timeout_s, warns=False).tally
                 if tally.records_skipped or tally.keys_skipped:
                     self._check_not_released()
                 self._bad_records = left_out.BadRecords(self._access, tally)
@@ -317,8 +318,13 @@ class JobControl(StoredInput):
                 self._monitor.wait(time.monotonic(), CANCEL_S_MAX)
                 self.release()
 
-    def _await_success(self, start_s: float, timeout_s: float | None) -> JobStatus:
-        """Return the final status. If the job has failed, delete its data and raise its error."""
+    def _await_success(
+        self, start_s: float, timeout_s: float | None, *, warns: bool = True
+    ) -> JobStatus:
+        """Return the final status, and raise the job's new warnings.
+
+        If the job has failed, delete its data and raise its error.
+        """
         status = self._monitor.wait(start_s, timeout_s)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
             replay.store_for_replay(
@@ -327,9 +333,20 @@ class JobControl(StoredInput):
         if status.failure is not None:
             self._finish()
             raise to_exception(status.failure)
-        for subject, text in status.tally.warnings:
-            self._warnings.add(subject, text)
+        if warns and (status.tally.warnings or self.skipped_total):
+            for subject, text in job_warnings.list_warnings(
+                self.id, status.tally, self._access.flags
+            ):
+                if subject not in self._told:
+                    self._told.add(subject)
+                    warn(text, subject=subject)
         return status
+
+    def _take_over_left_out(self) -> Tally:
+        """Wait for the end, and return the tally. The caller warns of what was left out."""
+        self._told.add(job_warnings.left_out_subject(self.id))
+        self.wait()
+        return self._monitor.status(tally=True).tally
 
     def _check_not_released(self) -> None:
         if self._monitor.is_released:

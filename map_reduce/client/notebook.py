@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any
 
 from map_reduce.client.failures import to_exception
+from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.progress import JobProgress, StageInfo
 from map_reduce.client.progress_bar import bar_html, escape, get_notebook_display
 from map_reduce.client.stage_table import COLUMNS, format_stage_cells
@@ -98,6 +99,8 @@ class JobCard:
                 html += "<div>Last output of this task:</div>"
                 html += f"<pre>{escape(status.failure.output)}</pre>"
         elif progress.phase == "done":
+            for _, text in list_warnings(status.job_id, status.tally):
+                html += f"<div><b>Warning:</b> {escape(text)}</div>"
             html += self._table(status)
         return html, False
 

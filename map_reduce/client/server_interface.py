@@ -19,6 +19,7 @@ from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_warnings import one_run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -242,7 +243,7 @@ class ServerInterface:
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._access.check_usable()
-        with self._reporting_interrupt("the job was not started"):
+        with one_run(), self._reporting_interrupt("the job was not started"):
             started = launch.start_job(
                 self._access,
                 job,
@@ -311,7 +312,7 @@ class ServerInterface:
 
     def _store_dataset(self, job: job_api.Job, data: Any) -> Dataset:
         self._access.check_usable()
-        with self._reporting_interrupt("the dataset was not stored"):
+        with one_run(), self._reporting_interrupt("the dataset was not stored"):
             return launch.store_dataset(self._access, job, data, keeper=self)
 
     def explain(
@@ -349,7 +350,7 @@ class ServerInterface:
             )
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
         self._access.check_usable()
-        with self._reporting_interrupt("nothing runs on"):
+        with one_run(), self._reporting_interrupt("nothing runs on"):
             return launch.estimate_job(
                 self._access, job, data, sample, _choose_submit(job), keeper=self
             )

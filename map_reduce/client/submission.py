@@ -79,6 +79,7 @@ from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.util.user_name import user_name
+from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.client import health_notice, package_check
@@ -333,6 +334,7 @@ class _Submission:
             cache=cache,
             owner=self._access.certificate_name or user_name(),
             title=make_title(self._job.name, splits),
+            warnings=warnings_so_far(),
         )
         for retry in range(SUBMISSIONS_MAX):
             if retry:

@@ -244,7 +244,7 @@ class _Attempt:
             skipping = self._skipping
             output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
         assert isinstance(output, MapOutput)
-        return replace(output, counts=calls.add_counts(output.counts)), path
+        return calls.add_to(output), path
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
         assert isinstance(self._work, MapWork)

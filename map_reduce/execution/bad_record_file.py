@@ -59,9 +59,11 @@ class BadRecordFile:
             self._file = open(self._path, "w+b")  # noqa: SIM115  closed by close()
         return self._file
 
-    def add(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> None:
-        """Write a record ("map") or key ("reduce")."""
-        skipped_records.write_record(self._opened(), _describe(phase, bad, given, reason))
+    def add(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> str:
+        """Write a record ("map") or key ("reduce"). Returns the name of its error's class."""
+        skipped = _describe(phase, bad, given, reason)
+        skipped_records.write_record(self._opened(), skipped)
+        return skipped.error_type
 
     def begin_piece(self) -> None:
         self._piece_start = 0 if self._file is None else self._file.tell()

@@ -16,14 +16,24 @@ If a combiner raises for some values, nothing is left out: reduce gets the value
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
-from map_reduce.errors import BadRecordsError, InputChangedError, InputError
+from msgspec.structs import replace
+
+from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
 from map_reduce.execution.bad_record_file import BadRecordFile, SkipReason, TaskInput
 from map_reduce.execution.doubts import DoubtfulRecords
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.faults import Fault
-from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, BadRecord, Skipping, Suspect, Tally
+from map_reduce.messages.tally import (
+    BAD_RECORDS_KEPT_MAX,
+    BadRecord,
+    Skipping,
+    Suspect,
+    Tally,
+    rank_errors,
+)
 
 LISTED_RECORDS_MAX = 5
 
@@ -65,6 +75,7 @@ class BadRecordFilter:
         self._counters = counters
         self._file = file
         self._skipped = {"map": 0, "reduce": 0}
+        self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
 
     def known(self, phase: str, position: int) -> Suspect | None:
@@ -85,9 +96,10 @@ class BadRecordFilter:
             UserCodeFailure: the job does not allow this many.
         """
         self._skipped[phase] += 1
-        self._file.add(phase, bad, given, reason)
+        kind = shortened(self._file.add(phase, bad, given, reason))
+        self._errors[kind] += 1
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
-            self._reported.append(bad)
+            self._reported.append(replace(bad, kind=kind))
         if 0 <= self._skips_left < sum(self._skipped.values()):
             listing = "".join(
                 f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
@@ -132,4 +144,6 @@ class BadRecordFilter:
     def tally(self, counters: tuple[tuple[str, int], ...]) -> Tally:
         skipped = self._skipped["map"], self._skipped["reduce"], tuple(self._reported)
         is_uncertain = self.settled is not None or self.doubts.has_bad_file
-        return Tally(counters, *skipped, uncertain=int(is_uncertain))
+        return Tally(
+            counters, *skipped, uncertain=int(is_uncertain), errors=rank_errors(self._errors)
+        )

@@ -10,6 +10,12 @@ import msgspec
 
 from map_reduce.messages.base import Count, ObjectTokens
 
+OUTAGE_RECORDS = 100
+"""So many failures in a row end the job if they look like an outage."""
+
+LASTING_RECORDS, LASTING_S = 10, 60.0
+"""So many failures in a row end the job if they go on for this long, whatever their cause."""
+
 
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     """The limits of a stage's calls. They are stored in its job's specification.
@@ -43,6 +49,34 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
     delay_s: float = 0.0
 
 
+class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
+    """The records that have failed for good since the latest success.
+
+    Attributes:
+        successes: all records that have succeeded, which tells one streak from the next.
+        outages: those of the failures that look like an outage.
+        error: the text of the latest failure.
+    """
+
+    successes: Count = 0
+    failures: Count = 0
+    outages: Count = 0
+    error: str = ""
+
+    def is_too_long(self, concurrency: int, lasted_s: float) -> bool:
+        """Whether it ends the job. A short outage fails all calls that are in flight."""
+        is_lasting = self.failures >= LASTING_RECORDS and lasted_s >= LASTING_S
+        return is_lasting or self.outages >= max(OUTAGE_RECORDS, 2 * concurrency)
+
+    def describe(self) -> str:
+        """Return the error with which it ends the job."""
+        return (
+            f"the calls for {self.failures} records in a row have failed, so the job was stopped. "
+            f"The last error: {self.error}. If the service was down, run the job again; with "
+            "Options(cache=True), calls that have succeeded are not repeated"
+        )
+
+
 class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     """The calls of a running attempt.
 
@@ -64,6 +98,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     started: Count = 0
     retried: Count = 0
     beats: Count = 0
+    streak: FailureStreak = FailureStreak()
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):

@@ -130,6 +130,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     cache: CachePlan | None = None
     owner: str = ""  # the name in the client's certificate, or its user; for people, not for access
     title: str = ""  # the name with the input and the script (``client/titles.py``)
+    warnings: tuple[tuple[str, str], ...] = ()  # from the submission, as in ``Tally``
 
 
 class SubmitJob(ClientRequest, frozen=True):

@@ -1,5 +1,7 @@
 """The tally of an attempt: what it reports about the user's code, such as its counters."""
 
+from collections import Counter
+
 import msgspec
 
 from map_reduce.messages.splits import BlockRef
@@ -16,6 +18,9 @@ STACKS_MAX = 200
 BAD_RECORDS_KEPT_MAX = 100
 """Records left out that an attempt or a job keeps for inspection; all are counted."""
 
+ERROR_KINDS_MAX = 10
+"""Most classes of errors that a tally counts."""
+
 DOUBTFUL_MAX = 200_000
 """Most doubtful records of a task: their identifiers must fit into a message."""
 
@@ -25,13 +30,14 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
 
     ``where`` names it ("line 17 of /data/a.txt", "key 'x'"), ``record`` is its repr or "" if
     unknown, and ``error`` is the error. ``call``: the pickled call that failed, or b"" if that is
-    long; only the user's own programs open it.
+    long; only the user's own programs open it. ``kind``: the name of the error's class.
     """
 
     where: str
     record: str
     error: str
     call: bytes = b""
+    kind: str = ""
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
@@ -80,7 +86,9 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     out something that might not fail another time, such as after a lost connection.
     ``bad_blocks`` have all that was left out, in order (``pickling/skipped_records.py``). If a job
     ends with many of these, ``bad_list`` is a block with their list instead. ``warnings``
-    are (subject, text), for the script (``util/user_warnings.py``).
+    are (subject, text), for the script (``util/user_warnings.py``). ``errors`` are the most
+    frequent kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage
+    all "records" or all "keys" were left out, or that some were and no "items" remain.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -92,3 +100,11 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     bad_blocks: tuple[BlockRef, ...] = ()
     bad_list: BlockRef | None = None
     warnings: tuple[tuple[str, str], ...] = ()
+    errors: tuple[tuple[str, int], ...] = ()
+    total_loss: str = ""
+
+
+def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:
+    """Return the ``errors`` of a tally."""
+    ranked = sorted((+counts).items(), key=lambda error: (-error[1], error[0]))
+    return tuple(ranked[:ERROR_KINDS_MAX])

@@ -7,7 +7,7 @@ import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork
-from map_reduce.messages.calls import CallStatus, CallWork
+from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.splits import BlockRef, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
@@ -343,6 +343,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tally: Tally = Tally()
     rest: Rest | None = None
     kept: KeptOutput | None = None
+    streak: FailureStreak | None = None  # in a stage with limits for calls
 
 
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -37,6 +37,7 @@ from map_reduce.pipeline.runner import PipelineRunner
 from map_reduce.pipeline.tasks.outputs import choose_best
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.ordering import IncomparableError
+from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import check_header
 
 if TYPE_CHECKING:
@@ -436,8 +437,9 @@ class Pipeline(Generic[T_co]):
             return []
         if isinstance(step, steps.SortStep) and count <= BEST_ITEMS_MAX:
             return self._best(step.inputs[0], step, count, step.key, step.reverse)
-        planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
-        return preview.take_first(self._runner, planned, self._options, count)
+        with one_run():
+            planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
+            return preview.take_first(self._runner, planned, self._options, count)
 
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
         """Return the ``n`` largest items, the largest first; equal ones in their order."""
@@ -543,7 +545,8 @@ class Pipeline(Generic[T_co]):
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
 
     def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
-        return self._runner.start(self._plan(action, output), self._options, name)
+        with one_run():
+            return self._runner.start(self._plan(action, output), self._options, name)
 
     def _best(
         self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
@@ -552,8 +555,9 @@ class Pipeline(Generic[T_co]):
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         last = as_rows(last, key, self._runner.open_source)
         best: list[tuple[Any, Any]] = []
-        planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
-        handle = self._runner.start(planned, self._options)
+        with one_run():
+            planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
+            handle = self._runner.start(planned, self._options)
         try:
             for pair in handle.stream():
                 best.append(pair)

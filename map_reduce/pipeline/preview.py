@@ -22,8 +22,10 @@ from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.client.inputs.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling import SampleInput
+from map_reduce.client.job_warnings import list_warnings
 from map_reduce.job import Options, Skip
-from map_reduce.messages import PartItems, Split, StageInput, UnreadFile, UnreadFiles
+from map_reduce.jobs.scheduling.tally import JobTally
+from map_reduce.messages import PartItems, Split, StageInput, Tally, UnreadFile, UnreadFiles
 from map_reduce.pipeline.handle import PipelineHandle
 from map_reduce.pipeline.plan import (
     CallItems,
@@ -40,6 +42,7 @@ from map_reduce.pipeline.recognition import recognise_feed
 from map_reduce.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.pipeline.sources import PipelineSource
 from map_reduce.shipping.items import pickle_items
+from map_reduce.util.user_warnings import warn
 
 PIECE_BYTES = 1 << 20
 """The size of the pieces of a file."""
@@ -62,8 +65,10 @@ def take_first(runner: PipelineRunner, planned: Planned, options: Options, count
         if head:
             handle = runner.start(planned._replace(plan=PipelinePlan(stages[:head])), options)
             cleanup.callback(handle.release)
-            preview.set_items(head, handle.stream())
-        return preview.first(len(stages), count)
+            preview.set_head(head, handle)
+        items = preview.first(len(stages), count)
+        preview.warn_of_left_out(has_items=bool(items))
+        return items
 
 
 def _find_head(stages: tuple[PlannedStage, ...]) -> int | None:
@@ -101,11 +106,25 @@ class _Preview:
         self._stages = dict(enumerate(planned.plan.stages, 1))
         self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
         self._wanted: dict[int, int] = {}
+        self._tallies: dict[tuple[int, int], tuple[str, Tally]] = {}  # by stage and round
         self._rest = {number: self._compute(number) for number in self._stages}
 
-    def set_items(self, number: int, items: Iterator[Any]) -> None:
-        """Provide the items of a stage that has run as a whole."""
-        self._rest[number] = items
+    def set_head(self, number: int, handle: PipelineHandle[Any]) -> None:
+        """Provide the items of a stage that runs as a whole."""
+        self._tallies[number, 0] = handle.id, handle._take_over_left_out()
+        self._rest[number] = handle.stream()
+
+    def warn_of_left_out(self, *, has_items: bool) -> None:
+        """Warn once for all rounds. The warning names the first job that has left something out."""
+        total, job_id = JobTally(), ""
+        for (stage, number), (id_, tally) in sorted(self._tallies.items()):
+            total.add("map", (stage, number), replace(tally, warnings=()))
+            job_id = job_id or (id_ if total.skipped else "")
+        losses = {tally.total_loss for _, tally in self._tallies.values()}
+        loss = "" if has_items else losses.pop() if len(losses) == 1 else "items"
+        tally = replace(total.shown(), total_loss=loss)
+        for subject, text in list_warnings(job_id, tally, self._runner.access.flags):
+            warn(text, subject=subject)
 
     def close(self) -> None:
         """Drop the unfinished readers, so that the writer of a pipe does not wait for them."""
@@ -126,11 +145,12 @@ class _Preview:
         """Yield a stage's items. A round of plain steps ends when it has the missing ones, and is
         repeated if more are wanted later. A round of calls is never repeated."""
         stage = self._stages[number]
-        for round_ in self._list_rounds(number):
+        for index, round_ in enumerate(self._list_rounds(number)):
             given = 0
             while True:
                 limit = None if stage.call else given + self._count_missing(number)
                 handle = self._submit(stage, round_, limit)
+                self._tallies[number, index] = handle.id, handle._take_over_left_out()
                 items = _first_items(handle, limit)
                 yield from items[given:]
                 if (given := len(items)) != limit:

@@ -17,8 +17,8 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import Context, ContextVar
 from itertools import islice
 
 from map_reduce.errors import MapReduceWarning, shortened
@@ -83,6 +83,18 @@ def logged_warnings(*, raises: bool) -> Iterator[WarningLog]:
         yield log
     finally:
         _log.reset(token)
+
+
+def one_run() -> AbstractContextManager[object]:
+    """Let the block be one run of the script, or a part of the run that has begun already."""
+    return logged_warnings(raises=True) if _log.get() is None else nullcontext()
+
+
+def context_for_warnings() -> Context:
+    """Return a context that is empty but for the present log, for work in other threads."""
+    context = Context()
+    context.run(_log.set, _log.get())
+    return context
 
 
 def no_warnings() -> AbstractContextManager[WarningLog]:

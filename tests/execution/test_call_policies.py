@@ -13,8 +13,7 @@ import pytest
 from map_reduce.calls import Retry, choose_policy, parse_rate
 from map_reduce.errors import ConfigError
 from map_reduce.execution.calls.backoff import choose_wait_s
-from map_reduce.execution.calls.breaker import CircuitBreaker
-from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.util.retry_after import read_retry_after_s
 
 
@@ -75,27 +74,8 @@ def test_the_wait_that_an_exception_names():
     assert [read_retry_after_s(http_error(429, text)) for text in ("soon", "-3", "nan")] == [0] * 3
 
 
-def failures_until_the_end(error, each_s, breaker=None):
-    breaker = breaker or CircuitBreaker()
-    for count in range(1, 1000):
-        try:
-            breaker.note_failure(error, None, 10, count * each_s)
-        except UserCodeFailure:
-            return count
-    return None
-
-
-def test_an_outage_ends_a_job_soon_and_other_errors_only_if_they_last():
-    assert failures_until_the_end(ConnectionError(), 0.0) == 100
-    assert failures_until_the_end(http_error(401), 0.0) == 100
-    assert failures_until_the_end(http_error(404), 0.0) is None
-    assert failures_until_the_end(ValueError(), 0.0) is None
-    assert failures_until_the_end(ValueError(), 2.0) == 31
-
-
-def test_a_success_begins_the_count_anew():
-    breaker = CircuitBreaker()
-    for _ in range(99):
-        breaker.note_failure(ConnectionError(), None, 10, 0.0)
-    breaker.note_success()
-    assert failures_until_the_end(ConnectionError(), 0.0, breaker) == 100
+def test_only_errors_that_are_not_about_the_record_look_like_an_outage():
+    assert looks_like_outage(ConnectionError(), None)
+    assert looks_like_outage(http_error(401), None)
+    assert not looks_like_outage(http_error(404), None)
+    assert not looks_like_outage(ValueError(), None)

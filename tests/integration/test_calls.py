@@ -146,6 +146,13 @@ def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
     assert len(service.calls) < 2000
 
 
+def test_failures_in_a_row_are_counted_over_all_tasks(server, service):
+    service.answer = lambda number, count: 401
+    calls = server.read(range(150), options=SKIP).map(client_of(service), concurrency=4)
+    with pytest.raises(BadRecordsError, match=r"records in a row have failed.*401"):
+        calls.collect()
+
+
 def test_a_job_outlasts_a_service_that_dies_and_returns(server, service):
     retry = Retry(attempts=50, on=OSError, backoff_s=0.05, backoff_s_max=0.2)
     service.answer = lambda number, count: service.take_time(0.01)

@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 
 from map_reduce import Csv, ServerInterface, reducers
-from map_reduce.errors import InputUnreadableError
+from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.testing import sequential
 
-pytestmark = pytest.mark.filterwarnings("error:quotes make one row", "error:the columns from line")
+pytestmark = pytest.mark.filterwarnings(
+    "error:rows of CSV may be lost", "error:the columns from line"
+)
 
 
 def rows_of(folder: Path, text: str, **how: Any) -> list[Any]:
@@ -146,7 +148,7 @@ def test_rows_between_stray_quotes_are_reported(
     place = f"lines 3 to {len(lines) + 2} of .*quotes=False"
     with pytest.warns(UserWarning, match=place):
         assert len(rows_of(tmp_path, text, header=header)) == 3 + (not header)
-    with pytest.raises(InputUnreadableError, match=place):  # by this module's filter
+    with pytest.raises(MapReduceWarning, match=place):  # by this module's filter
         rows_of(tmp_path, text, header=header)
     assert len(rows_of(tmp_path, text, quotes=False)) == len(lines) + 2
 

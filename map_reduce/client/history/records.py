@@ -30,6 +30,7 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
+from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.progress import (
     WORKING,
     JobProgress,
@@ -90,6 +91,7 @@ class JobRecord:
         stages: the stages of a pipeline; other jobs have none.
         owner: the name in the certificate of the client that submitted it, or else its user.
         title: its name with its input and its script, for people.
+        warnings: the text of each :class:`~map_reduce.errors.MapReduceWarning` of the run.
     """
 
     id: str
@@ -108,6 +110,7 @@ class JobRecord:
     stages: tuple[StageInfo, ...] = ()
     owner: str = ""
     title: str = ""
+    warnings: tuple[str, ...] = ()
     _progress: Progress = field(default=Progress(), repr=False)
     _failure: Failure | None = field(default=None, repr=False)
     _figures: Figures = field(default=Figures(), repr=False)
@@ -157,8 +160,11 @@ class JobRecord:
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
         if self.counters and self.state != "done":
             rows.append(("", "counters are those of finished tasks; records include running ones"))
+        rows += [("warning", text) for _, text in self._tally.warnings]
         if self.skipped_total:
             rows.append(("left out", f"{self.skipped_total:,} records and keys"))
+            if errors := self._tally.errors:
+                rows.append(("", ", ".join(f"{count:,} × {kind}" for kind, count in errors)))
             rows += [
                 ("", f"{skipped.where}: {skipped.error}")
                 for skipped in self.skipped[:LEFT_OUT_SHOWN_MAX]
@@ -284,6 +290,7 @@ def _to_record(job: PastJob, replicas: int) -> JobRecord:
         stages=progress.stages,
         owner=job.owner,
         title=job.title,
+        warnings=tuple(text for _, text in list_warnings(job.job_id, tally)),
         _progress=job.progress,
         _failure=failure,
         _figures=job.figures,

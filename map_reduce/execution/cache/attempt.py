@@ -38,7 +38,7 @@ from map_reduce.messages.cache import CachedRange
 from map_reduce.messages.entry_names import ADDED_UP, OutputName
 from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import get_split_bytes
-from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally
+from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, rank_errors
 from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.stamps import is_unchanged
@@ -189,7 +189,10 @@ class CachedAttempt:
         counts, tally, split = piece.output.counts, piece.output.tally, self._cache.split
         records = counts.records_in
         if piece.settled is not None:
-            records, tally = records - 1, replace(piece.settled, counters=tally.counters)
+            records, tally = (
+                records - 1,
+                replace(piece.settled, counters=tally.counters, warnings=tally.warnings),
+            )
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
             path.unlink()
@@ -219,8 +222,10 @@ def _open_piece_writer(path: Path, digests: bool) -> PieceWriter:
 
 def _add_tallies(tallies: list[Tally]) -> Tally:
     counters: Counter[str] = Counter()
+    errors: Counter[str] = Counter()
     for tally in tallies:
         counters.update(dict(tally.counters))
+        errors.update(dict(tally.errors))
     listed = [bad for tally in tallies for bad in tally.skipped][:BAD_RECORDS_KEPT_MAX]
     skipped = sum(tally.records_skipped for tally in tallies)
     uncertain = int(any(tally.uncertain for tally in tallies))
@@ -230,4 +235,5 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         skipped=tuple(listed),
         uncertain=uncertain,
         warnings=join_warnings(*(tally.warnings for tally in tallies)),
+        errors=rank_errors(errors),
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import math
 import threading
 import time
@@ -16,14 +15,20 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.counters import Origin, counter, providing_origins
-from map_reduce.errors import FunctionError, MapReduceError, TaskTimeoutError, UserCodeError
+from map_reduce.errors import (
+    BadRecordsError,
+    FunctionError,
+    MapReduceError,
+    TaskTimeoutError,
+    UserCodeError,
+)
 from map_reduce.execution.batches import read_batches, record_origin
-from map_reduce.execution.calls.breaker import CircuitBreaker
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
+from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.calls.pacing import Pacer
 from map_reduce.execution.calls.printing import divert_streams, write_printed
@@ -31,9 +36,11 @@ from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.error_text import format_error
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
-from map_reduce.messages.work import Counts, MapWork, StartAttempt
+from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
+from map_reduce.util.user_warnings import context_for_warnings
 
 JOURNAL_S = 2.0
 
@@ -57,7 +64,6 @@ class _StageState(threading.local):
             self.stage, self.cached_calls = stage, None
             self.invoker = Invoker(is_serial=is_serial)
             self.pacer = Pacer()
-            self.breaker = CircuitBreaker()
 
 
 _state = _StageState()
@@ -89,6 +95,8 @@ class AttemptCalls:
         self._thread_id = threading.get_ident()
         self._last_error: BaseException | None = None
         self._records_reused = 0
+        self._streak = FailureStreak()
+        self._streak_since_s = 0.0
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -102,13 +110,13 @@ class AttemptCalls:
         with ExitStack() as stack:
             restore = partial(self._restore, self._open_journals(stack))
             dispatcher, loop = self._create_dispatcher(), get_event_loop()
-            self._tracker.call_status = dispatcher.status
+            self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
             self._buffer.on_room = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._tell_origin))
             run = dispatcher.run(self._read_records(), restore)
-            # In an empty context, since that of this thread stops the clock of the map loop.
-            ended = contextvars.Context().run(asyncio.run_coroutine_threadsafe, run, loop)
+            # In a new context, since that of this thread stops the clock of the map loop.
+            ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
             ended.add_done_callback(lambda _: self._buffer.fail(ended.exception() or EOFError()))
             stack.callback(ended.result)
             stack.callback(loop.call_soon_threadsafe, dispatcher.end)
@@ -182,7 +190,7 @@ class AttemptCalls:
         for name, amount in call.counters.items():
             counter(name).add(amount)
         self._records_reused += call.is_cached
-        _state.breaker.note_success()
+        self._streak = FailureStreak(self._streak.successes + 1)
         return call.result
 
     def _tell_origin(self) -> Origin | None:
@@ -204,23 +212,32 @@ class AttemptCalls:
         """Look at the failure of a record that can be left out, and mark it if it is final.
 
         Raises:
-            UserCodeFailure: all calls fail.
+            UserCodeFailure: all calls fail (``jobs/scheduling/breaker.py``).
         """
         self._mark_if_final(failure)
-        if failure.is_final:
-            assert failure.original is not None
-            limits, now_s = self._calls.limits, time.monotonic()
-            _state.breaker.note_failure(
-                failure.original, self._managed.retry, limits.concurrency, now_s
-            )
+        if not failure.is_final:
+            return
+        assert failure.original is not None
+        before, now_s = self._streak, time.monotonic()
+        if not before.failures:
+            self._streak_since_s = now_s
+        self._streak = replace(
+            before,
+            failures=before.failures + 1,
+            outages=before.outages + looks_like_outage(failure.original, self._managed.retry),
+            error=failure.bad_record().error,
+        )
+        if self._streak.is_too_long(self._calls.limits.concurrency, now_s - self._streak_since_s):
+            raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
-    def add_counts(self, counts: Counts) -> Counts:
-        """Return an attempt's counts with those of its calls."""
+    def add_to(self, output: MapOutput) -> MapOutput:
+        """Return an attempt's output with the figures of its calls."""
         status = self._tracker.call_status()
         assert status is not None
-        return replace(
-            counts,
+        counts = replace(
+            output.counts,
             records_reused=self._records_reused,
             calls_started=status.started,
             calls_retried=status.retried,
         )
+        return replace(output, counts=counts, streak=self._streak)

@@ -163,6 +163,8 @@ def _shorten(job: PastJob) -> PastJob:
     if failure is not None and len(failure.message) > len(job.name):
         half = failure.message[: len(failure.message) // 2]
         return replace(job, failure=Failure(failure.kind, half))
+    if tally.warnings:
+        return replace(job, tally=replace(tally, warnings=tally.warnings[:-1]))
     if tally.counters:
         return replace(job, tally=Tally())
     if job.name:

@@ -3,6 +3,8 @@ cache, which does not. So a stage can be reused although an earlier, unrelated o
 
 from __future__ import annotations
 
+from collections import Counter
+
 from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import (
@@ -15,19 +17,23 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, ObjectTokens, StoredStage
+from map_reduce.messages.tally import rank_errors
 
 OutputParts = tuple[OutputPart, ...]
 
 
 def describe_end(
-    cached: CachedStage, end: StageEnd, previous: StageEnd | None, tokens: ObjectTokens
+    cached: CachedStage, end: StageEnd, before: Progress, earlier: Tally, tokens: ObjectTokens
 ) -> StoredStage | None:
-    """Return a stage as the cache stores it, or None if another run could end differently."""
-    tally = _subtract_tally(end.tally, Tally() if previous is None else previous.tally)
+    """Return a stage as the cache stores it, or None if another run could end differently.
+
+    Args:
+        before, earlier: the progress and the tally of the job at the beginning of the stage.
+    """
+    tally = _subtract_tally(end.tally, earlier)
     skips = tally.records_skipped + tally.keys_skipped
     if tally.uncertain or len(tally.skipped) < min(skips, BAD_RECORDS_KEPT_MAX):
         return None
-    before = Progress() if previous is None else previous.progress
     return StoredStage(
         cached.edition,
         cached.place,
@@ -52,6 +58,8 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         uncertain=total.uncertain - earlier.uncertain,
         bad_blocks=total.bad_blocks[len(earlier.bad_blocks) :],
         warnings=total.warnings[len(earlier.warnings) :],
+        errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
+        total_loss="" if earlier.total_loss else total.total_loss,
     )
 
 

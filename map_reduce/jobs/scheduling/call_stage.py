@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
+from map_reduce.jobs.scheduling.breaker import CircuitBreaker
 from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.jobs.scheduling.call_tasks import divide_among_lanes
 from map_reduce.jobs.scheduling.effects import Allow
@@ -18,8 +19,8 @@ from map_reduce.messages import (
     CallProgress,
     CallStatus,
     CallWork,
-    Counts,
     JobSpec,
+    MapOutput,
     MapWork,
     Work,
 )
@@ -49,6 +50,7 @@ class CallStage:
         assert ledger.stage.calls is not None
         self.limits = ledger.stage.calls
         self.shares = CallShares(self.limits, epoch, lease_s, can_change)
+        self.breaker = CircuitBreaker(self.limits.concurrency)
         self._spec = spec
         self._epoch = epoch
         self._ledger = ledger
@@ -98,18 +100,22 @@ class CallStage:
     def note(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
         """Note the status in a heartbeat. Yields an order if a lease is to be renewed."""
         self._count(attempt.id, status.started, status.retried)
+        self.breaker.note(attempt.id, status.streak, now_s)
         known = self._statuses.get(attempt.id, status)
         self._statuses[attempt.id] = status if status.started >= known.started else known
         if (allowance := self.shares.note(attempt.id, status, now_s)) is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
-    def note_output(self, attempt: Attempt, counts: Counts) -> None:
+    def note_output(self, attempt: Attempt, output: MapOutput, now_s: float) -> None:
         """Count the calls that an attempt has made since its last status."""
-        self._count(attempt.id, counts.calls_started, counts.calls_retried)
+        self._count(attempt.id, output.counts.calls_started, output.counts.calls_retried)
+        if output.streak is not None:
+            self.breaker.note(attempt.id, output.streak, now_s)
 
     def end(self, attempt: Attempt, now_s: float, *, may_run: bool) -> None:
         """Forget an attempt. ``may_run``: it is not known to have ended."""
         self._statuses.pop(attempt.id, None)
+        self.breaker.forget(attempt.id)
         self.shares.end(attempt.id, now_s, may_run=may_run)
 
     def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from operator import add, sub
+
+from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling.attempt_counts import AttemptCounts
 from map_reduce.jobs.scheduling.cache_work import StageCache
@@ -48,6 +50,7 @@ from map_reduce.messages import (
     ReduceWork,
     Source,
     Split,
+    Tally,
     WholeWork,
     Work,
     count_split_records,
@@ -227,6 +230,20 @@ class Ledger:
             source = task.output.source(first, last) if task.output else None
             if source is not None:
                 yield source
+
+    def final_tally(self, parts: Sequence[OutputPart] | None) -> Tally:
+        """The tally at the end of the stage, whose output is ``parts``; None if it has failed."""
+        tally, earlier = self.tally.final(), self.stage.earlier
+        records_skipped = tally.records_skipped - earlier.records_skipped
+        if parts is None or tally.total_loss or any(part.records for part in parts):
+            return tally
+        if tally.keys_skipped > earlier.keys_skipped and not self.keys:
+            return replace(tally, total_loss="keys")
+        if records_skipped and records_skipped >= self.records:
+            return replace(tally, total_loss="records")
+        return (
+            replace(tally, total_loss="items") if records_skipped and self.stage.number else tally
+        )
 
     def size_bytes(self, task: Task) -> int:
         """How many bytes an attempt at the task reads."""

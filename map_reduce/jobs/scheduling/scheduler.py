@@ -62,7 +62,8 @@ The rules:
 10. **Own clock.** These times only count while the scheduler itself is awake: a pause of its own
     process counts for little, so it does not take all other nodes for dead.
 11. **Limit calls.** In a stage whose function has a concurrency, a rate or retries, an attempt only
-    starts with a share of these limits (``call_stage.py``), and is never backed up or moved.
+    starts with a share of these limits (``call_stage.py``), and is never backed up or moved. If
+    all calls fail, the job fails (``breaker.py``).
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
 maps, the loss or return of a node, and the start of a reduce task (its message names every map
@@ -293,6 +294,8 @@ class JobScheduler:
                 self._on_tick()
             case Cancel():
                 self._fail(job_failures.cancelled(event.reason), JobPhase.CANCELLED)
+        if self.calls is not None and (failure := self.calls.breaker.verdict()) is not None:
+            self._fail(failure)
         if self.ending is None:
             # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
             # a thousand heartbeats a second would cause a thousand of these looks.
@@ -420,7 +423,7 @@ class JobScheduler:
             self._progress.show(phase, self.ledger, self._real_s),
             parts,
             failure,
-            tally=self.ledger.tally.final(),
+            tally=self.ledger.final_tally(parts if phase is JobPhase.DONE else None),
             figures=self.figures(),
             name=self.spec.name,
             submitted_at_s=self.spec.submitted_at_s,
@@ -632,7 +635,7 @@ class JobScheduler:
         if rest is not None and not self._divide(attempt, rest):
             return
         if self.calls is not None and isinstance(outcome, MapOutput):
-            self.calls.note_output(attempt, outcome.counts)
+            self.calls.note_output(attempt, outcome, self._now_s)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)

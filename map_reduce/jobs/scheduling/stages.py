@@ -105,9 +105,9 @@ class StageSequence:
         """Describe the current stage as a job."""
         spec, plan = self._spec, self._spec.plan
         if plan is None:
-            return spec, NO_STAGE
+            return spec, NO_STAGE._replace(earlier=self._earlier_tally)
         stage = self._current
-        earlier = self._ends[-1].tally if self._ends else Tally()
+        earlier = self._earlier_tally
         inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
         if (reused := self._reused) is not None:
             earlier = cached_stages.add_tally(earlier, reused.tally)
@@ -129,6 +129,10 @@ class StageSequence:
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks
+
+    @property
+    def _earlier_tally(self) -> Tally:
+        return self._ends[-1].tally if self._ends else Tally(warnings=self._spec.warnings)
 
     @property
     def _current(self) -> Stage:
@@ -209,8 +213,8 @@ class StageSequence:
         cached, plan = self._cached.get(self.number), self._spec.cache
         if cached is None or plan is None or cached.stored is not None:
             return None
-        previous = self._ends[-1] if self._ends else None
-        stored = cached_stages.describe_end(cached, end, previous, plan.tokens)
+        before = self._ends[-1].progress if self._ends else Progress()
+        stored = cached_stages.describe_end(cached, end, before, self._earlier_tally, plan.tokens)
         return None if stored is None else (cached, stored)
 
     def job_end(self, ending: JobEnd) -> JobEnd:

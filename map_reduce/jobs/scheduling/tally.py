@@ -6,6 +6,7 @@ each committed task is counted exactly once.
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import chain, islice
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
+from map_reduce.messages.tally import rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 TaskPosition = tuple[int, int]
@@ -47,7 +49,10 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self._uncertain = 0
+        self._errors: Counter[str] = Counter()
+        self._total_loss = ""
         self._warnings: Warnings = ()
+        self._first_to_warn: dict[tuple[str, TaskPosition], Warnings] = {}
         self._names: dict[str, str] = {}  # so that each name is in memory only once
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
@@ -76,8 +81,10 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self._uncertain += tally.uncertain
-        if tally.warnings:  # they stay true if the output is lost
-            self._warnings = join_warnings(self._warnings, tally.warnings)
+        self._errors.update(dict(tally.errors))
+        self._total_loss = self._total_loss or tally.total_loss
+        if tally.warnings:
+            self._add_warnings((phase, task), tally.warnings)
         if tally.bad_blocks:
             self._bad_blocks[phase, task] = tally.bad_blocks
         if kept := tally.skipped[: self._room]:
@@ -85,9 +92,17 @@ class JobTally:
             self._room -= len(kept)
         return replace(tally, counters=tuple(counters), skipped=(), stacks=(), warnings=())
 
+    def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:
+        """Keep those with new subjects. They stay true if the task's output is lost."""
+        joined = join_warnings(self._warnings, warnings)
+        if new := joined[len(self._warnings) :]:
+            self._first_to_warn[task] = self._first_to_warn.get(task, ()) + new
+        self._warnings = joined
+
     def whole(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
-        return replace(tally, skipped=self._kept.get((phase, task), ()), warnings=self._warnings)
+        warnings = self._first_to_warn.get((phase, task), ())
+        return replace(tally, skipped=self._kept.get((phase, task), ()), warnings=warnings)
 
     def take_back(self, phase: str, task: TaskPosition, tally: Tally) -> None:
         """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
@@ -99,6 +114,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self._uncertain -= tally.uncertain
+        self._errors.subtract(dict(tally.errors))
         self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 
@@ -118,7 +134,15 @@ class JobTally:
         counters = tuple(sorted(self.counters.items()))
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
         left_out = self.records_skipped, self.keys_skipped, tuple(kept)
-        return Tally(counters, *left_out, tuple(stacks), self._uncertain, warnings=self._warnings)
+        return Tally(
+            counters,
+            *left_out,
+            tuple(stacks),
+            self._uncertain,
+            warnings=self._warnings,
+            errors=rank_errors(self._errors),
+            total_loss=self._total_loss,
+        )
 
     def final(self) -> Tally:
         """The sums with the blocks of all bad records, which can be too many for a message."""

@@ -1,0 +1,59 @@
+"""Lists the warnings of a job, and words the one about what it has left out."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from map_reduce.client.formatting import short_id
+from map_reduce.errors import shortened
+from map_reduce.messages import Tally
+
+EXAMPLE_CHARACTERS_MAX = 400
+
+_OPENINGS = {
+    "records": "every record that was tried has failed: ",
+    "keys": "every key that was tried has failed: ",
+    "items": "every record has failed or given no item, so nothing is left: ",
+}
+
+
+def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str, str]]:
+    """Return the subject and text of all warnings of a job.
+
+    Args:
+        flags: those with which a command reaches the job's cluster.
+    """
+    if not (tally.records_skipped or tally.keys_skipped):
+        return list(tally.warnings)
+    text = (
+        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} left out, as on_bad_record allows. "
+        f"{_describe_most_frequent(tally)}. To see the first ones: map-reduce show "
+        f"{short_id(job_id)}{flags}. For all: job.bad_records(), where the job of a pipeline is "
+        "pipeline.start(), or --bad-records FILE"
+    )
+    return [(left_out_subject(job_id), text), *tally.warnings]
+
+
+def left_out_subject(job_id: str) -> str:
+    """Return a subject of its own for each job, because a run can read the results of others."""
+    return f"left out by {job_id}"
+
+
+def _count(tally: Tally) -> str:
+    counts = ((tally.records_skipped, "bad record"), (tally.keys_skipped, "key"))
+    parts = [f"{count:,} {noun}{'s' * (count > 1)}" for count, noun in counts if count]
+    verb = "was" if tally.records_skipped + tally.keys_skipped == 1 else "were"
+    return f"{' and '.join(parts)} {verb}"
+
+
+def _describe_most_frequent(tally: Tally) -> str:
+    """Name the most frequent class of errors, with its most frequent text among those kept."""
+    kind, count = tally.errors[0] if tally.errors else ("", 0)  # earlier releases stored none
+    examples = [bad for bad in tally.skipped if (bad.kind or kind) == kind]
+    times = "once" if count == 1 else f"{count:,} times"
+    opening = f"The most frequent error is {kind} ({times})" if kind else "There are errors"
+    if not examples:
+        return opening
+    ((error, _),) = Counter(bad.error for bad in examples).most_common(1)
+    where = next(bad.where for bad in examples if bad.error == error)
+    return f"{opening}, as at {shortened(f'{where}: {error}', EXAMPLE_CHARACTERS_MAX).rstrip('.')}"

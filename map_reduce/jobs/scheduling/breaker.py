@@ -1,0 +1,55 @@
+"""Ends a job whose calls all fail, so that it does not leave out its whole input.
+
+Each attempt reports its :class:`FailureStreak`, in heartbeats and with its output. The streak of
+the job is the sum of all failures since the latest success of any attempt. An attempt whose own
+streak is too long ends the job at once, without waiting for its next heartbeat.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from map_reduce.errors import BadRecordsError
+from map_reduce.messages import AttemptId, Failure
+from map_reduce.messages.calls import FailureStreak
+
+_NO_STREAK = FailureStreak()
+
+
+class CircuitBreaker:
+    """Counts the records in a row that have failed for good, over all attempts of a stage."""
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._running: dict[AttemptId, FailureStreak] = {}
+        self._total = _NO_STREAK
+        self._since_s = self._latest_s = 0.0
+
+    def note(self, attempt: AttemptId, streak: FailureStreak, now_s: float) -> None:
+        """Note an attempt's report, unless a later one is known."""
+        known = self._running.get(attempt, _NO_STREAK)
+        if (streak.successes, streak.failures) <= (known.successes, known.failures):
+            return
+        self._running[attempt] = streak
+        if streak.successes > known.successes:
+            self._total = known = _NO_STREAK
+        if not self._total.failures:
+            self._since_s = now_s
+        self._latest_s = now_s
+        self._total = replace(
+            streak,
+            failures=self._total.failures + streak.failures - known.failures,
+            outages=self._total.outages + streak.outages - known.outages,
+        )
+
+    def forget(self, attempt: AttemptId) -> None:
+        """Note that an attempt has ended. Its failures still count."""
+        self._running.pop(attempt, None)
+
+    def verdict(self) -> Failure | None:
+        """Return the job's failure if too many calls have failed, and no attempt is succeeding."""
+        if not self._total.is_too_long(self._concurrency, self._latest_s - self._since_s):
+            return None
+        if any(not streak.failures for streak in self._running.values()):
+            return None
+        return Failure(BadRecordsError.__name__, self._total.describe())

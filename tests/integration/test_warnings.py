@@ -1,0 +1,160 @@
+"""Whatever a run leaves out is said: once, at the user's line, and by every way to the results."""
+
+import asyncio
+import warnings
+
+import pytest
+
+from map_reduce import Csv, Options, reducers
+from map_reduce.client.notebook import JobCard
+from map_reduce.errors import MapReduceWarning
+
+SKIP = Options(on_bad_record="skip")
+PRICES = ["2.50"] * 137 + ["3"] * 263
+
+
+def only_warning(run):
+    """Return the text of the one warning that ``run`` raises, at a line of this file."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", MapReduceWarning)
+        run()
+    (warning,) = (each for each in caught if each.category is MapReduceWarning)
+    assert warning.filename == __file__
+    return str(warning.message)
+
+
+def to_pair(number, text):
+    return [("sum", int(text))]
+
+
+async def awaited(job):
+    return await job
+
+
+PIPELINE_ACTIONS = {
+    "collect": lambda items, folder: items.collect(),
+    "iterate": lambda items, folder: list(items),
+    "take": lambda items, folder: items.take(200),
+    "top": lambda items, folder: items.top(2),
+    "take of a sort": lambda items, folder: items.sort().take(2),
+    "take of a group": lambda items, folder: items.distinct().take(2),
+    "count": lambda items, folder: items.count(),
+    "to_arrow": lambda items, folder: items.to_arrow(),
+    "save": lambda items, folder: items.save(folder),
+    "await": lambda items, folder: asyncio.run(awaited(items.start())),
+}
+
+JOB_ACTIONS = {
+    "result twice": lambda job, folder: (job.result(), job.result()),
+    "stream": lambda job, folder: list(job.stream()),
+    "save": lambda job, folder: job.save(folder),
+    "broadcast": lambda job, folder: job.broadcast(),
+}
+
+
+@pytest.mark.parametrize("action", PIPELINE_ACTIONS)
+def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, action):
+    items = server.read(PRICES, options=SKIP).map(int)
+    text = only_warning(lambda: PIPELINE_ACTIONS[action](items, tmp_path / "out"))
+    assert text.startswith("137 bad records were left out")
+    assert "ValueError (137 times), as at item 0, in step 1" in text
+    assert "invalid literal" in text
+    assert "bad_records()" in text
+
+
+@pytest.mark.parametrize("action", JOB_ACTIONS)
+def test_each_way_to_a_jobs_results_tells_what_was_left_out(server, tmp_path, action):
+    job = server.startup(PRICES, to_pair, reducers.sum, options=SKIP)
+    text = only_warning(lambda: JOB_ACTIONS[action](job, tmp_path / "out"))
+    assert text.startswith("137 bad records were left out")
+    assert server.record(job.id).warnings == (text,)
+
+
+def test_a_job_that_reads_another_tells_what_that_has_left_out(server):
+    first = server.startup(PRICES, to_pair, reducers.sum, options=SKIP)
+    assert only_warning(lambda: server.read(first).collect()).startswith("137 bad records")
+
+
+def test_the_rounds_of_take_are_added_up(server):
+    texts = iter(["x"] * 5000 + ["1"])
+    items = server.read(texts, options=SKIP).map(int)
+    assert only_warning(lambda: items.take(1)).startswith("5,000 bad records were left out")
+
+
+@pytest.mark.parametrize("cache", [False, True])
+def test_the_most_frequent_error_need_not_be_among_the_first(server, cache):
+    options = Options(on_bad_record="skip", cache=cache)
+    items = server.read(["x"] * 120 + [None] * 300 + ["1"], options=options).map(int).distinct()
+    for _ in range(1 + cache):
+        assert "most frequent error is TypeError (300 times)" in only_warning(items.collect)
+
+
+def test_if_everything_has_failed_that_is_said_first(server):
+    def job(*functions, **limits):
+        options = Options(on_bad_record="skip", **limits)
+        return server.startup(["a", "b"], *functions, options=options).result
+
+    texts = server.read(["a", "b"], options=SKIP)
+    for run in (
+        job(to_pair, reducers.sum),
+        job(to_pair, reducers.sum, concurrency=2),
+        texts.map(int).collect,
+        texts.map(int).distinct().count,
+        texts.distinct().map(int, concurrency=2).collect,
+        lambda: texts.map(int).take(1),
+    ):
+        assert only_warning(run).startswith("every record that was tried has failed: 2 bad")
+    no_keys = job(lambda number, text: [(text, text)], lambda key, texts: int(key))
+    assert only_warning(no_keys).startswith("every key that was tried has failed: 2 keys were")
+    filtered = texts.filter(lambda text: text == "a").map(int)
+    assert only_warning(filtered.collect).startswith("every record has failed or given no item")
+
+
+def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(server):
+    job = server.read(PRICES, options=SKIP).map(int).start()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        assert len(job.bad_records()) == 137
+        with pytest.raises(MapReduceWarning, match="137 bad records"):
+            job.result()
+        assert server.read(["1"], options=SKIP).map(int).collect() == [1]
+    job.release()
+
+
+@pytest.mark.parametrize("cache", [False, True])
+def test_a_warning_of_many_tasks_is_raised_once(server, tmp_path, cache):
+    for number in range(5):
+        (tmp_path / f"{number}.csv").write_text(f'n,title\n{number},"Help\n2,b\n3,Disc 7"\n')
+    rows = server.read(Csv(tmp_path / "*.csv"), options=Options(cache=cache))
+    for _ in range(1 + cache):
+        job = rows.start()
+        text = only_warning(job.result)
+        assert "stray quotes" in text
+        assert server.record(job.id).warnings == (text,)
+
+
+def test_a_warning_of_the_submission_is_raised_once_and_recorded(server, tmp_path):
+    (tmp_path / "a.txt").write_text("a\n")
+    names, jobs = [str(tmp_path / "a.txt")], []
+
+    def run_job():
+        jobs.append(server.startup(names, lambda number, name: [(name, 1)], reducers.sum))
+        jobs[-1].result()
+
+    def run_pipeline():
+        jobs.append(server.read(names).distinct().start())
+        jobs[-1].result()
+
+    for run in (run_job, run_pipeline):
+        text = only_warning(run)
+        record = server.record(jobs[-1].id)
+        assert record.warnings == (text,)
+        assert text in str(record)
+
+
+def test_a_notebook_shows_it_above_the_results(server):
+    job = server.read(PRICES, options=SKIP).map(int).start()
+    job.bad_records()
+    card = JobCard(job.name, "", job._monitor.status, job._preview, ["item"])
+    assert "137 bad records were left out" in card.html()[0]
+    job.release()
