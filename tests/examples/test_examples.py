@@ -29,6 +29,7 @@ def run(name, *arguments, cwd):
 def output(name, *arguments, cwd):
     done = run(name, *arguments, cwd=cwd)
     assert done.returncode == 0, done.stderr
+    assert "MapReduceWarning" not in done.stderr
     return done.stdout
 
 

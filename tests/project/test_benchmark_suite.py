@@ -17,7 +17,8 @@ ROOT = Path(__file__).parents[2]
 def benchmark(folder, *flags):
     return subprocess.run(
         [ROOT / "scripts/benchmark", "--no-install", "--scale=0.001", "--rounds=1", *flags],
-        env={**os.environ, "PYTHON": sys.executable},
+        # A benchmark that gets a MapReduceWarning fails.
+        env={**os.environ, "PYTHON": sys.executable, "PYTHONWARNINGS": "error::UserWarning"},
         cwd=folder,
         capture_output=True,
         text=True,
