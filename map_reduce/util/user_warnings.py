@@ -56,9 +56,9 @@ class WarningLog:
 
 _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=None)
 
-_process_log: WarningLog | None = None
-"""In a worker process: the warnings that belong to no attempt, such as those that arise while it
-loads its job's functions. They hold for all of its attempts, so each of these reports them."""
+_process_logs: list[WarningLog] = []
+"""A worker process has one, for the warnings that belong to no attempt, such as those that arise
+while it loads its job's functions. They hold for all of its attempts, so each reports them."""
 
 
 def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
@@ -72,7 +72,9 @@ def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
     Raises:
         MapReduceWarning: in the script, if the user's filter turns warnings into errors.
     """
-    log = (_process_log or _log.get()) if of_process else (_log.get() or _process_log)
+    log = _log.get()
+    if _process_logs and (of_process or log is None):
+        log = _process_logs[0]
     if log is None:
         raise_warning(text)
     else:
@@ -81,8 +83,7 @@ def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
 
 def log_warnings_of_process() -> None:
     """Keep the warnings that arise outside an attempt, because this process is a worker."""
-    global _process_log
-    _process_log = WarningLog(raises=False)
+    _process_logs[:] = [WarningLog(raises=False)]
 
 
 @contextmanager
@@ -115,7 +116,7 @@ def no_warnings() -> AbstractContextManager[WarningLog]:
 
 def warnings_so_far() -> Warnings:
     """Return what the innermost :func:`logged_warnings` and the process have collected."""
-    return join_warnings(*(log.as_tuple() for log in (_process_log, _log.get()) if log))
+    return join_warnings(*(log.as_tuple() for log in (*_process_logs, _log.get()) if log))
 
 
 def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:

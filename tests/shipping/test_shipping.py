@@ -508,8 +508,8 @@ def test_a_package_with_too_large_a_change_is_sent_without_it(monkeypatch):
     monkeypatch.setattr("map_reduce.shipping.monkeypatches.changed_by_script", lambda: [place])
     with pytest.warns(MapReduceWarning, match=r"string\.digits is too large to be sent"):
         pickle_functions(Job(fine, fine))
-    with warnings.catch_warnings(), logged_warnings(raises=True), pytest.raises(MapReduceWarning):
-        warnings.simplefilter("error")
+    warnings.simplefilter("error")  # pytest restores the filters
+    with logged_warnings(raises=True), pytest.raises(MapReduceWarning):
         pickle_functions(Job(fine, fine))
 
 
