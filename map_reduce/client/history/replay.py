@@ -32,6 +32,7 @@ from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.data_folder import make_private
 from map_reduce.util.redaction import mask_arguments
 from map_reduce.util.user_folders import state_folder
+from map_reduce.util.user_warnings import no_warnings
 
 JOBS_MAX = 50
 """Jobs whose functions are kept."""
@@ -165,5 +166,5 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
 def store_for_replay(job_id: str, job: Job | None, calls: list[FailedCall]) -> None:
     """Store the functions if there is a call to repeat; a full disk is no reason to fail."""
     if job is not None and calls:
-        with suppress(OSError, FunctionError):
+        with suppress(OSError, FunctionError), no_warnings():  # the submission has warned
             store_functions(job_id, job)
