@@ -87,12 +87,17 @@ def test_each_job_runs_in_the_folder_that_the_script_had_at_submission(cluster, 
         (project / name).mkdir()
         os.chdir(project / name)
         Path("name").write_text(name)
-        items = [os.urandom(1 << 20) for _ in range(3)]  # they lie in the node's data folder
-        jobs[name] = cluster.startup(items, report, lambda key, sizes: sum(sizes))
+        jobs[name] = cluster.startup(["a", "b", "c"], report, lambda key, sizes: sum(sizes))
     for name, job in jobs.items():
-        assert job.result() == {name: 3 << 20}
+        assert job.result() == {name: 3}
         assert [file.read_text() for file in (project / name).glob("report-*")] == [name] * 3
     assert not [*home.glob("report-*")]
+
+
+def test_workers_find_map_outputs_in_a_relative_data_folder(cluster):
+    Path("lines.txt").write_text("".join(f"{number:0100}\n" for number in range(50_000)))
+    job = cluster.startup("lines.txt", lambda _, line: [(line, 1)], lambda line, ones: 1)
+    assert len(job.result()) == 50_000
 
 
 def test_imports_set_ups_and_concurrent_calls_run_there_too(cluster, settings):
