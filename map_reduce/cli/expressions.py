@@ -16,10 +16,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from map_reduce.cli.text_checks import MISSING, TextChecks
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError, did_you_mean, shown
 from map_reduce.util.column_names import find_name
-from map_reduce.util.written_numbers import NULL_TEXTS, UNKNOWN, DecimalMarkError, parse_number
+from map_reduce.util.written_numbers import UNKNOWN, DecimalMarkError, parse_number
 
 MODULES = (
     *("base64", "collections", "csv", "datetime", "decimal", "functools", "hashlib", "html"),
@@ -38,10 +39,8 @@ RECORD_NAMES = {
 }
 """The names that an expression has for a record, each with the code that gives its value."""
 
-MISSING = NULL_TEXTS | {"-"}
-"""What tables and logs have in place of a number."""
-
 _CONVERSIONS = ("num", "_num_or_text")
+_TEXT_FUNCTIONS = ("str", "format", "join", "strftime", "zfill", "ljust", "rjust")
 _SUBMODULES = {"urllib": ("parse", "request")}
 _LAMBDA = re.compile(r"\s*lambda[\s:*]")
 _AWK_SYNTAX = (
@@ -105,18 +104,21 @@ class Inline:
         if isinstance(whole, ast.Lambda):
             self.tree, given = whole.body, ()
             self.parameters = tuple(argument.arg for argument in whole.args.args)
-            source = ast.unparse(whole)
+            source = ast.unparse(_with_checks(whole, flag))
         elif parameters:
-            source = f"lambda {', '.join(parameters)}: ({ast.unparse(whole)})"
+            source = f"lambda {', '.join(parameters)}: ({ast.unparse(_with_checks(whole, flag))})"
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
             self._converted = _FieldsAsNumbers().visit(_parse(text, flag))
-            body = ast.unparse(_NamesInAnySpelling().visit(copy.deepcopy(self._converted)))
+            body = ast.unparse(_NamesInAnySpelling().visit(_with_checks(self._converted, flag)))
             values = ", ".join(RECORD_NAMES[name] for name in given)
             source = f"lambda _record: (lambda {', '.join(given)}: ({body}))({values})"
         scope = {**_HELPERS, "_separator": notation.separator, **_import_modules(self.names)}
         scope |= {"num": notation.to_number, "_num_or_text": notation.to_number_or_text}
-        if unknown := self.names - {*given, *scope, *vars(builtins)}:
+        scope["_checked"] = TextChecks(f"--{flag} {text!r}", notation.decimal or "")
+        unknown = self.names - {*given, *scope, *vars(builtins)}
+        unknown |= self.names.intersection(_names_used_as_cells(whole)).difference(given)
+        if unknown:
             known = self.parameters or tuple(RECORD_NAMES)
             raise _unknown_name_error(text, flag, min(unknown), known)
         self._function: Callable[..., Any] = eval(compile(source, f"<--{flag}>", "eval"), scope)
@@ -139,6 +141,14 @@ class Inline:
         return record == "row" or any(
             isinstance(_subscript_of(node, record), str) for node in ast.walk(self.tree)
         )
+
+    @property
+    def ambiguous_names(self) -> set[str]:
+        """The names of the record that it uses as one would use a column of the same name."""
+        if self.parameters:
+            return set()
+        containers = {"f", "row"}.difference(_names_used_as_cells(self.tree))
+        return (self.names & RECORD_NAMES.keys()) - containers
 
     def name_results(self) -> tuple[str, ...]:
         """Return a name for each cell of its result, such as ``city`` for ``row["city"]``."""
@@ -214,7 +224,10 @@ def _split(record: Any, separator: str | None) -> _NumberedFields:
 
 def _as_line(record: Any) -> Any:
     if not isinstance(record, str | bytes):
-        raise TypeError("the records are rows, and not lines: write row in place of line")
+        raise TypeError(
+            'the records are rows, and not lines: write row in place of line, or row["line"] for a '
+            "column of that name"
+        )
     return record
 
 
@@ -269,6 +282,66 @@ class _FieldsAsNumbers(ast.NodeTransformer):
         return node
 
 
+class _WithTextChecks(ast.NodeTransformer):
+    """Hands an operation to :class:`TextChecks`, unless its syntax shows what is meant."""
+
+    def __init__(self, flag: str) -> None:
+        self._is_value = flag == "value"
+
+    def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
+        sides = (node.left, node.right)
+        is_clear = any(map(_is_text, sides)) or all(map(_is_number, sides))
+        if isinstance(node.op, ast.Add):  # parts of a date are joined to a key
+            is_clear |= any(map(_is_number, sides))
+            is_clear |= any(map(_is_slice, sides)) and not self._is_value
+        self.generic_visit(node)
+        if is_clear or not isinstance(node.op, ast.Add | ast.Mult):
+            return node
+        return _check("add" if isinstance(node.op, ast.Add) else "multiply", node.left, node.right)
+
+    def visit_Compare(self, node: ast.Compare) -> ast.AST:
+        if not all(map(_can_be_repeated, node.comparators[:-1])):
+            return self.generic_visit(node)
+        operands = [node.left, *node.comparators]
+        tests = [self._compare(op, *operands[at : at + 2]) for at, op in enumerate(node.ops)]
+        return tests[0] if len(tests) == 1 else ast.BoolOp(ast.And(), tests)
+
+    def _compare(self, op: ast.cmpop, left: ast.expr, right: ast.expr) -> ast.expr:
+        is_in = isinstance(op, ast.In | ast.NotIn)
+        sides = [left, *getattr(right, "elts", ())] if is_in else [left, right]
+        quoted = [side for side in sides if isinstance(side, ast.Constant) and _is_text(side)]
+        is_clear = (
+            isinstance(op, ast.Is | ast.IsNot)
+            or len(sides) == 1
+            or all(_is_number(side) or _called(side) in _CONVERSIONS for side in sides)
+            or any(_is_text(side) for side in sides if side not in quoted)
+            or not all(re.search(r"\d", str(side.value)) for side in quoted)
+        )
+        left, right = (self.visit(copy.deepcopy(side)) for side in (left, right))
+        if is_clear:
+            return ast.Compare(left, [op], [right])
+        return _check(
+            "compare", ast.Constant(type(op).__name__), left, right, ast.Constant(bool(quoted))
+        )
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        is_clear = any(map(_is_text, node.args)) or any(word.arg == "key" for word in node.keywords)
+        self.generic_visit(node)
+        if is_clear or ast.unparse(node.func) not in ("min", "max", "sorted"):
+            return node
+        return _check("order", node.func, *node.args, keywords=node.keywords)
+
+
+def _with_checks(tree: ast.expr, flag: str) -> ast.expr:
+    checked: ast.expr = _WithTextChecks(flag).visit(copy.deepcopy(tree))
+    return checked
+
+
+def _check(method: str, *arguments: ast.expr, keywords: Iterable[ast.keyword] = ()) -> ast.expr:
+    function = ast.Attribute(ast.Name("_checked", ast.Load()), method, ast.Load())
+    return ast.Call(function, [*arguments], [*keywords])
+
+
 class _NamesInAnySpelling(ast.NodeTransformer):
     """Lets ``row["city"]``, ``row.get("city")`` and ``"city" in row`` find ``City``."""
 
@@ -307,7 +380,7 @@ def _list_values(nodes: Iterable[ast.expr]) -> Iterator[ast.expr]:
         elif isinstance(node, ast.Call) and isinstance(method := node.func, ast.Attribute):
             if method.attr == "get" and node.args:
                 yield ast.Subscript(method.value, node.args[0], ast.Load())
-            elif method.attr.endswith("strip"):
+            elif method.attr.endswith("strip") and ast.unparse(method.value) != "str":
                 yield from _list_values((method.value,))
         else:
             yield node
@@ -331,12 +404,59 @@ def _is_number(node: ast.expr) -> bool:
     return isinstance(node, ast.Name) and node.id in ("NF", "FNR")
 
 
+def _is_text(node: ast.expr) -> bool:
+    """Return whether the syntax shows that this is meant as text."""
+    if isinstance(node, ast.BinOp):
+        return _is_text(node.left) or _is_text(node.right)
+    if isinstance(node, ast.Constant):
+        return isinstance(node.value, str)
+    return isinstance(node, ast.JoinedStr) or _called(node) in _TEXT_FUNCTIONS
+
+
 def _is_field(node: ast.expr) -> bool:
-    return (
-        isinstance(node, ast.Subscript)
-        and ast.unparse(node.value) in ("f", "row")
-        and not isinstance(node.slice, ast.Slice)
+    """Return whether this gives a field, as ``f[1]``, ``row.get("n")`` and ``f[1] or 0`` do."""
+    values = [value for value in _list_values([node]) if not _is_number(value)]
+    return bool(values) and all(
+        isinstance(value, ast.Subscript)
+        and ast.unparse(value.value) in ("f", "row")
+        and not _is_slice(value)
+        for value in values
     )
+
+
+def _is_slice(node: ast.expr) -> bool:
+    return isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Slice)
+
+
+def _called(node: ast.AST) -> str:
+    """Return the name of the function or method that is called; "" for other syntax."""
+    return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
+
+
+def _can_be_repeated(node: ast.expr) -> bool:
+    has_effects = any(isinstance(part, ast.Call | ast.NamedExpr) for part in ast.walk(node))
+    return _is_field(node) or not has_effects
+
+
+def _names_used_as_cells(tree: ast.expr) -> Iterator[str]:
+    """Yield the names that stand where a cell would, as in ``type == "car"`` or ``num(id)``."""
+    cells = [*tree.elts] if isinstance(tree, ast.Tuple) else [tree]
+    for node in ast.walk(tree):
+        if isinstance(node, ast.BinOp):
+            cells += [] if isinstance(node.op, ast.BitOr) else [node.left, node.right]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in (
+            "num",
+            "int",
+            "float",
+            "str",
+        ):
+            cells += node.args
+        elif isinstance(node, ast.Compare):
+            sides = [node.left, *node.comparators]
+            parts = [part for side in sides for part in getattr(side, "elts", [side])]
+            if any(isinstance(part, ast.Constant) or _is_field(part) for part in parts):
+                cells += sides[:-1] if isinstance(node.ops[-1], ast.In | ast.NotIn) else sides
+    return (cell.id for cell in _list_values(cells) if isinstance(cell, ast.Name))
 
 
 def _converted(node: ast.expr, function: str) -> ast.expr:
@@ -397,7 +517,11 @@ def _import_modules(names: set[str]) -> dict[str, Any]:
 
 
 def _unknown_name_error(text: str, flag: str, name: str, known: tuple[str, ...]) -> FunctionError:
-    problem = f"--{flag} {text!r}: {name!r} is not defined{did_you_mean(name, known + MODULES)}"
+    problem = f"--{flag} {text!r}: {name!r} is "
+    if name in (*MODULES, "num", *vars(builtins)):
+        problem += "a function or a module"
+    else:
+        problem += f"not defined{did_you_mean(name, known + MODULES)}"
     problem += f"; it can use {', '.join(known)}, and modules such as re, math and json"
     if "row" in known:
         problem += f'. For a column write row["{name}"], and for a text "{name}"'

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce import maps, reducers
@@ -17,7 +18,8 @@ from map_reduce.cli import query_steps as steps
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
 from map_reduce.cli.functions import load_functions, load_record_function, split_reducers
 from map_reduce.cli.tables import Layout
-from map_reduce.errors import ConfigError
+from map_reduce.errors import ConfigError, FunctionError, shortened
+from map_reduce.readers.table_kinds import format_of_name
 from map_reduce.reducers.quantiles import Quantile
 
 if TYPE_CHECKING:
@@ -30,7 +32,11 @@ _CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
 """Reducers, and names in the expression of one, that take numbers if they can get them."""
 
-_ZERO_WITHOUT_VALUES = (reducers.count, reducers.count_distinct, reducers.sum)
+_TABLES = ("csv", "excel", "parquet")
+"""The formats whose records are always rows with names."""
+
+_COUNTING = (reducers.count, reducers.count_distinct)
+_ZERO_WITHOUT_VALUES = (*_COUNTING, reducers.sum)
 
 Function = Callable[..., Any]
 
@@ -68,6 +74,9 @@ class Query:
         ]
         self._key = self._load_columns(options.key, "key")
         self._value = self._load_columns(options.value, "value")
+        if self.names_columns or options.input_format in _TABLES:
+            self._key = self._load_columns(options.key, "key", has_rows=True)
+            self._value = self._load_columns(options.value, "value", has_rows=True)
         self._is_total = options.total or (self._map is None and self._key is None)
         self.layout = self._choose_layout()
 
@@ -122,7 +131,9 @@ class Query:
         columns += [
             function.value
             for function in (self._map, self._value)
-            if isinstance(function, maps.Fields) and function.is_number and not function.decimal
+            if isinstance(function, maps.Fields)
+            and (function.is_number or (is_converted and function is self._value))
+            and not function.decimal
         ]
         separator = self._notation.separator
         return [maps.fields(column, separator, number=column) for column in dict.fromkeys(columns)]
@@ -152,18 +163,20 @@ class Query:
         Args:
             limits: ``concurrency``, ``rate`` and ``retry``, for ``--map``, or else for ``--where``.
         """
+        if self._options.input_format != "lines":
+            inline = [part for part in self._record_functions if isinstance(part, Inline)]
+            for name in sorted({name for part in inline for name in part.ambiguous_names}):
+                records = records.filter(steps.check_for_column(name))
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
         items = self._select(records) if self._map is None else self._apply_map(records, limits)
         if self._reduce is not None:
             if self._options.total:
                 items = items.map(steps.without_key)
-            if (convert := self._choose_conversion()) and self._has_values_as_text:
-                items = items.flat_map(convert)
-            items = items.reduce_by_key(self._reduce, self.functions.get("combine"))
+            items = self._apply_reducers(items)
         elif self._options.top is not None:
             items = items.map(steps.counted_pair).flat_map(
-                steps.WithNumber(self._notation.to_number_or_text)
+                steps.WithNumber(self._notation.to_number_or_text, self._counter_name)
             )
         if self._options.sort:
             return items.sort(None if self.layout.value_names is None else 0)
@@ -191,7 +204,24 @@ class Query:
     def _has_values_as_text(self) -> bool:
         if self._map is not None:
             return self._gives_items or self._has_groups
+        if isinstance(self._value, maps.Fields):
+            return not self._value.is_number
         return isinstance(self._value, Inline) or (self._key is None and self._value is None)
+
+    @property
+    def _text_reducers(self) -> list[str]:
+        """The reducers whose results depend on how the values are written, such as ``first``."""
+        return [
+            name or self._options.reduce
+            for name, part in self._reducers.items()
+            if part not in (None, reducers.count) and not (_calculates(part) or _compares(part))
+        ]
+
+    @property
+    def _counter_name(self) -> str:
+        if self._options.value is None:
+            return "rows without a value"
+        return f"rows without a value in {shortened(repr(self._options.value), 60)}"
 
     @property
     def _map_has_values(self) -> bool:
@@ -216,6 +246,22 @@ class Query:
         only_counts = all(reducer is reducers.count for reducer in self._reducers.values())
         return items.map(steps.counted_pair if only_counts else steps.summed_pair)
 
+    def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
+        """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
+        reduce: Any = self._reduce
+        convert = self._choose_conversion()
+        counts = [name for name, part in self._reducers.items() if part in _COUNTING]
+        if convert and self._has_values_as_text:
+            text_reducer = max(self._text_reducers, key="count_distinct".__ne__, default="")
+            pairs = pairs.flat_map(steps.WithNumber(convert, self._counter_name, text_reducer))
+        elif counts and self._has_values_as_text and (self._map or self._value):
+            parts = dict(self._reducers)
+            for name in counts:
+                counter_name = self._counter_name if name == counts[0] else ""
+                parts[name] = steps.CountOfPresent(parts[name], counter_name)
+            reduce = parts.get("") or reducers.as_reducer(parts)
+        return pairs.reduce_by_key(reduce, self.functions.get("combine"))
+
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Apply ``--key`` and ``--value``."""
         key, value = self._key, self._value
@@ -236,14 +282,24 @@ class Query:
             return records.flat_map(self._pick(columns, value.fields[0]))
         return records.flat_map(steps.KeyAndValue(_half(key, 0), value and _half(value, 1)))
 
-    def _load_columns(self, text: str | None, flag: str) -> Function | None:
-        """Return the function for names or numbers of columns, or for an expression."""
+    def _load_columns(self, text: str | None, flag: str, has_rows: bool = False) -> Function | None:
+        """Return the function for names or numbers of columns, or for an expression.
+
+        A name such as ``line`` is a column where it cannot have its meaning in expressions.
+        """
         if text is None:
             return None
         names = [name.strip() for name in text.split(",")]
-        is_expression = any(re.split(r"[ .-]", name)[0] in RECORD_NAMES for name in names)
-        if is_expression or not _COLUMNS.fullmatch(text):
+        if not _COLUMNS.fullmatch(text):
             return load_record_function(text, flag, self._notation)
+        first_words = {re.split(r"[ .-]", name)[0] for name in names}
+        is_column = has_rows and "line" in first_words
+        named_format = format_of_name(self._options.files[0])
+        if "row" in first_words and (self._options.input_format or named_format) in _TABLES:
+            is_column |= self.needs_all_input if flag == "key" else self._has_numbers_as_values
+        if not (is_column or first_words.isdisjoint(RECORD_NAMES)):
+            with suppress(FunctionError):  # such as "line,station" or "row number"
+                return load_record_function(text, flag, self._notation)
         columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
         if flag == "key":
             return maps.fields(
@@ -254,21 +310,18 @@ class Query:
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
-        if self._has_numbers_as_values:
+        if self._has_numbers_as_values and not self._text_reducers:
             numbers = maps.fields(key, self._notation.separator, number=value)
             return numbers.with_decimal(self._notation.decimal or self._notation.recognised)
         return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:
-        """Return the step that makes values numbers, if a reducer needs that."""
-        ready = [part for part in self._reducers.values() if isinstance(part, reducers.Reducer)]
-        if any(part in _CALCULATING or isinstance(part, Quantile) for part in ready):
-            return steps.WithNumber(self._notation.to_number)
-        names = {part.name.partition("(")[0] for part in ready}
-        names.update(*(part.names for part in self._reducers.values() if isinstance(part, Inline)))
-        if not names.isdisjoint(_COMPARING):
-            return steps.WithNumber(self._notation.to_number_or_text)
-        return None
+        """Return the function that makes a value a number, if a reducer needs that."""
+        parts = [*self._reducers.values()]
+        if any(map(_calculates, parts)):
+            return self._notation.to_number
+        is_ranked = self._options.top is not None and parts[0] in (reducers.first, reducers.last)
+        return self._notation.to_number_or_text if is_ranked or any(map(_compares, parts)) else None
 
     def _choose_layout(self) -> Layout:
         function = self._map or self._key
@@ -311,6 +364,16 @@ def _check_flags(options: argparse.Namespace) -> None:
             raise ConfigError(f"{flag} needs a reducer; add one, such as --reduce count")
     if options.top is not None and not (options.reduce or options.map or options.key):
         raise ConfigError("--top ranks keys by their values; for the first records use --head")
+
+
+def _calculates(reducer: Any) -> bool:
+    return reducer in _CALCULATING or isinstance(reducer, Quantile)
+
+
+def _compares(reducer: Any) -> bool:
+    if isinstance(reducer, reducers.Reducer):
+        return reducer.name.partition("(")[0] in _COMPARING
+    return isinstance(reducer, Inline) and not reducer.names.isdisjoint(_COMPARING)
 
 
 def _half(function: Any, half: int) -> Function:

@@ -3,15 +3,42 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.expressions import MISSING
-from map_reduce.counters import origin
+from map_reduce.cli.text_checks import MISSING, ZERO_PADDED
+from map_reduce.counters import counter, origin
+from map_reduce.errors import shown
+from map_reduce.reducers import Reducer
+from map_reduce.reducers.batching import in_batches
+from map_reduce.util.user_warnings import warn
 
 NO_KEY = ()
 """The key of a total: it has no columns."""
+
+
+def check_for_column(name: str) -> Callable[[Any], bool]:
+    """Return a filter that keeps all records, and warns if they have a column such as ``line``."""
+    capitalised = name.title() if name.islower() else name
+    in_header = rf'(?i)(^|[,;|\t]) *"?{name}"? *([,;|\t]|$)|[{{,] *"{name}" *:'  # CSV or JSON
+
+    def check_names(record: Any) -> bool:
+        if type(record) is str:
+            is_column = (name in record or capitalised in record) and (
+                re.search(in_header, record) and origin().number == 0
+            )
+        else:
+            is_column = isinstance(record, Mapping) and (name in record or capitalised in record)
+        if is_column:
+            warn(
+                f"the input has a column {name!r}, but the name {name} has another meaning in "
+                f'expressions. For the column write row["{name}"]'
+            )
+        return True
+
+    return check_names
 
 
 @dataclass(frozen=True)
@@ -119,13 +146,59 @@ def value_of(pair: Any) -> Any:
 
 @dataclass(frozen=True)
 class WithNumber:
-    """Gives a pair with its value converted, or nothing if the value is missing."""
+    """Gives a pair with its value converted, or nothing if the value is missing.
+
+    Attributes:
+        counter_name: of the counter of missing values.
+        text_reducer: a reducer that would get the unchanged values if it were alone.
+    """
 
     convert: Callable[[Any], Any]
+    counter_name: str
+    text_reducer: str = ""
 
     def __call__(self, pair: Any) -> list[tuple[Any, Any]]:
         key, value = pair
-        return [] if _is_missing(value) else [(key, self.convert(value))]
+        if _is_missing(value):
+            counter(self.counter_name).add()
+            if self.text_reducer not in ("", "count_distinct"):
+                self._warn(f"does not get the missing value {shown(value)}")
+            return []
+        number = self.convert(value)
+        if self.text_reducer and number is not value and ZERO_PADDED.match(value):
+            self._warn(f"gets {shown(value)} as the number {number}")
+        return [(key, number)]
+
+    def _warn(self, seen: str) -> None:
+        warn(
+            f"--reduce {self.text_reducer} {seen}, because another reducer or --top needs numbers. "
+            "For the values as they are written, run this reducer by itself",
+            subject="values of several reducers",
+        )
+
+
+class CountOfPresent(Reducer):
+    """``count`` or ``count_distinct`` without the missing values, which other reducers still get.
+
+    Args:
+        counter_name: of the counter of missing values; "" for none.
+    """
+
+    def __init__(self, count: Reducer, counter_name: str) -> None:
+        super().__init__(count.name)
+        self._count, self._counter_name = count, counter_name
+
+    def __reduce__(self) -> Any:
+        return CountOfPresent, (self._count, self._counter_name)
+
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
+        return self._count(key, [self._combine(key, batch) for batch in in_batches(values)])
+
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        present = [value for value in values if not _is_missing(value)]
+        if self._counter_name and len(present) < len(values):
+            counter(self._counter_name).add(len(values) - len(present))
+        return self._count.combine(key, present)
 
 
 def _is_missing(value: Any) -> bool:

@@ -20,7 +20,10 @@ def shared_server():
 
 @pytest.fixture
 def shell(shared_server, monkeypatch, capsys):
-    """Return a function that runs the arguments, and gives the output, or else the messages."""
+    """Return a function that runs the arguments, and gives the output, or else the messages.
+
+    Its attribute ``messages`` has those of the last run.
+    """
     monkeypatch.setattr(
         run_command, "ServerInterface", lambda *_, **__: contextlib.nullcontext(shared_server)
     )
@@ -30,6 +33,7 @@ def shell(shared_server, monkeypatch, capsys):
         ended = main(["run", *shlex.split(arguments)])
         output = capsys.readouterr()
         assert ended == status, output.err
+        run.messages = output.err
         return output.err if status else output.out
 
     return run

@@ -1,0 +1,115 @@
+"""Warns if an expression treats numbers as text, as Python does in ``"10" + "2"``.
+
+Each check gives Python's result. A comparison warns only if numbers would give another one.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from map_reduce.errors import shown
+from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import NULL_TEXTS, read_both_ways
+
+MISSING = NULL_TEXTS | {"-"}
+"""What tables and logs have in place of a number."""
+
+ZERO_PADDED = re.compile(r"\s*0\d")
+"""Matches a text such as ``007``, which is more probably a code than an amount."""
+
+_OPERATORS = {
+    "Eq": operator.eq,
+    "NotEq": operator.ne,
+    "Lt": operator.lt,
+    "LtE": operator.le,
+    "Gt": operator.gt,
+    "GtE": operator.ge,
+    "In": lambda item, items: item in items,
+    "NotIn": lambda item, items: item not in items,
+}
+_MAY_BE_NUMBER = re.compile(r"\D{0,6}\d[\d.,'\u2019\s]*(?:[eE][-+]?\d+)?\D{0,6}")
+
+
+@dataclass(frozen=True)
+class TextChecks:
+    """The operations of an expression that depend on whether their operands are text.
+
+    Attributes:
+        where: the flag with its expression.
+        mark: the decimal mark, if it is known.
+    """
+
+    where: str
+    mark: str
+
+    def add(self, left: Any, right: Any) -> Any:
+        if type(left) is type(right) is str and any(self._readings((left, right))):
+            self._warn(f"+ joins the texts {shown(left)} and {shown(right)}")
+        return left + right
+
+    def multiply(self, left: Any, right: Any) -> Any:
+        result = left * right
+        if type(result) is str and any(self._readings((left, right))):
+            self._warn(f"{shown(left)} * {shown(right)} repeats the text")
+        return result
+
+    def compare(self, name: str, left: Any, right: Any, is_quoted: bool) -> Any:
+        """Compare with the operator that has this name in :mod:`ast`.
+
+        Args:
+            is_quoted: whether one side is written in quotes, and so asks for an exact text.
+        """
+        result = _OPERATORS[name](left, right)
+        if type(left) is str:
+            if not _MAY_BE_NUMBER.fullmatch(left):
+                return result
+            if type(right) is str and len(left) == len(right) and (left + right).isdecimal():
+                return result
+        is_in = name in ("In", "NotIn")
+        values = (left, *right) if is_in else (left, right)
+        texts = [value for value in values if type(value) is str]
+        equates_texts = (is_in or name in ("Eq", "NotEq")) and len(texts) == len(values)
+        if not texts or (equates_texts and (is_quoted or any(map(ZERO_PADDED.match, texts)))):
+            return result
+        for first, *others in self._readings(values):
+            if _OPERATORS[name](first, others if is_in else others[0]) != result:
+                self._warn(f"{shown(left)} and {shown(right)} are compared as text")
+        return result
+
+    def order(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Call ``min``, ``max`` or ``sorted``, without ``key=``."""
+        if len(arguments) == 1:
+            arguments = (list(arguments[0]),)
+        result = function(*arguments, **keywords)
+        values = arguments[0] if len(arguments) == 1 else arguments
+        if values and type(values[0]) is str:
+            texts = sorted(value for value in values if value.strip() not in MISSING)
+            for numbers in self._readings(texts) if texts else ():
+                as_text = numbers if function is sorted else numbers[-1 if function is max else 0]
+                if function(numbers) != as_text:
+                    self._warn(f"{function.__name__}() compares {shown(values)} as text")
+        return result
+
+    def _readings(self, values: Sequence[Any]) -> Iterator[list[Any]]:
+        """Yield the values as numbers, for each decimal mark with which all of them are numbers."""
+        readings = []
+        for value in values:
+            if type(value) is str and _MAY_BE_NUMBER.fullmatch(value):
+                is_plain = value.isdecimal() and len(value) < 20
+                readings.append(int(value) if is_plain else read_both_ways(value))
+            elif isinstance(value, int | float):
+                readings.append(value)
+            else:
+                return
+        written = [one for one in readings if isinstance(one, dict)]
+        for mark in self.mark or (".," if written else "."):
+            if all(mark in one for one in written):
+                yield [one[mark] if isinstance(one, dict) else one for one in readings]
+
+    def _warn(self, seen: str) -> None:
+        advice = "Write num(…) around each field for its number, or str(…) if you mean the text"
+        warn(f"{self.where}: {seen}. {advice}", subject=self.where)

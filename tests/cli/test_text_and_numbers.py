@@ -1,0 +1,149 @@
+"""The shell does not treat numbers as text, or miss a column, without saying so."""
+
+from __future__ import annotations
+
+import pickle
+from pathlib import Path
+
+import pytest
+
+from map_reduce import reducers
+from map_reduce.cli.expressions import Inline, Notation
+from map_reduce.cli.query_steps import CountOfPresent
+from map_reduce.errors import FunctionError
+from map_reduce.util.user_warnings import logged_warnings
+
+ROW = {"a": "9", "b": "10", "c": "9.0", "de": "10,5", "code": "009", "none": "", "int": 9}
+ROW |= {"from": "2024-01-05", "to": "2024-11-02", "first": "Nan", "last": "Inf"}
+
+
+def evaluate(text, record=ROW, flag="map"):
+    """Return the result of an expression as a worker gets it, and its warnings."""
+    function = pickle.loads(pickle.dumps(Inline(text, flag, (), Notation())))
+    with logged_warnings(raises=False) as log:
+        return function(record), [text for _, text in log.as_tuple()]
+
+
+@pytest.mark.parametrize(
+    ("text", "result"),
+    [
+        ('row["a"] + row["b"]', "910"),
+        ('row.get("a") + row["de"].strip()', "910,5"),
+        ('row["a"] > row["b"]', True),
+        ('row["a"] < row["de"]', False),
+        ('row["a"] >= "10"', True),
+        ('row["a"] <= row["c"] <= row["b"]', False),
+        ('row["a"] == row["c"]', False),
+        ('row["a"] not in (row["b"], row["c"])', True),
+        ('row["int"] == "9"', False),
+        ('row["from"].split("-")[0] == 2024', False),
+        ('row["from"][:4] in (2023, 2024)', False),
+        ('row["from"][:4] * 2', "20242024"),
+        ('max(row["a"], row["b"], row["none"])', "9"),
+        ('min(row[name] for name in "ab")', "10"),
+        ("sorted(f[1:3], reverse=True)", ["9", "10"]),
+        ('lambda r: r["a"] + r["b"]', "910"),
+    ],
+)
+def test_numbers_that_are_treated_as_text_give_a_warning(text, result):
+    got, (warning,) = evaluate(text)
+    assert got == result
+    assert repr(text) in warning
+    assert "num(" in warning
+
+
+@pytest.mark.parametrize(
+    ("text", "result"),
+    [
+        ('num(row["a"]) + num(row["b"])', 19),
+        ('row.get("a") * 2', 18),
+        ('(row["none"] or 4) * row["a"].strip()', 36),
+        ('row.get("a") == 9', True),
+        ('str(row["a"]) + row["b"]', "910"),
+        ('str(row["a"]) > row["b"]', True),
+        ('max(row["a"], row["b"], key=str)', "9"),
+        ('row["first"] + row["last"]', "NanInf"),
+        ('row["a"] + "." + row["b"]', "9.10"),
+        ('row["from"][:4] + row["from"][5:7]', "202401"),
+        ('"2024" <= row["from"] < row["to"]', True),
+        ('max(row["from"], row["to"])', "2024-11-02"),
+        ('row["a"] != row["b"]', True),
+        ('row["a"] == row["code"]', False),
+        ('row["c"] == "9"', False),
+        ('"0" * len(row["b"])', "00"),
+        ("max([], default=1)", 1),
+        ('row["to"] < row["from"] < row["absent"]', False),
+        ('type(row["int"]) in (int, float)', True),
+        ('str.strip(row["a"])', "9"),
+        ("[choose(1, 2) for choose in (min, max)]", [1, 2]),
+    ],
+)
+def test_clear_expressions_give_none(text, result):
+    assert evaluate(text) == (result, [])
+
+
+def test_fixed_columns_that_are_joined_to_a_value_give_a_warning():
+    assert evaluate("line[:2] + line[2:]", "1020", "value")[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ('type == "car"', "type"),
+        ("id in (1, 2)", "id"),
+        ('row["a"] != max', "max"),
+        ("f[1], time", "time"),
+        ("num == 5", "num"),
+    ],
+)
+def test_a_function_or_module_in_place_of_a_column_is_refused(text, name):
+    with pytest.raises(FunctionError, match=rf'row\["{name}"\]'):
+        evaluate(text)
+
+
+@pytest.mark.parametrize("count", [reducers.count, reducers.count_distinct])
+def test_counts_leave_out_missing_values_also_if_they_are_combined(count):
+    present = CountOfPresent(count, "")
+    parts = [present.combine("k", values) for values in (["", None], ["a", "NA", "b"])]
+    assert present("k", [*parts, "-", "c"]) == 3
+
+
+@pytest.fixture
+def _files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("seats.csv").write_text("Line,row,line no,time,n\nA,1,7,am,9\nA,2,7,am,5\nB,2,8,pm,10\n")
+    Path("seats.jsonl").write_text('{"n": 1, "line": "A"}\n')
+    Path("gaps.csv").write_text("k,n\na,\na,007\na,NA\na,5\na,5\n")
+    Path("prose.txt").write_text("a line of text\nline\n")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_files")
+@pytest.mark.parametrize(
+    ("arguments", "expected", "says"),
+    [
+        ('seats.csv --value \'row["row"] + row["n"]\' --reduce max', "210\n", "num("),
+        ('seats.csv --where \'row["n"] > row["row"]\' --key n --head 5', "9\n5\n", "num("),
+        ("seats.csv --where 'FNR == 2' --key line", "A,1,7,am,9\n", 'row["line"]'),
+        ("seats.csv --where 'row == \"2\"' --reduce count", "0\n", 'row["row"]'),
+        ("seats.jsonl --where 'line == \"A\"'", "", 'row["line"]'),
+        ("seats.csv --input-format lines --where 'line == \"A\"'", "", ""),
+        ("prose.txt --key line", "a line of text\nline\n", ""),
+        ("seats.csv --key line --value n --reduce sum --sort", "A\t14\nB\t10\n", ""),
+        ("seats.csv --key line,time --reduce count --top 1", "A\tam\t2\n", ""),
+        ("seats.csv --key 'line no' --value row --reduce sum --top 1", "7\t3\n", ""),
+        ("seats.csv --key row --reduce count --top 1", "2\t2\n", ""),
+        ("seats.csv --key time --value n --reduce last --top 1", "pm\t10\n", ""),
+        ("gaps.csv --value n --reduce count", "3\n", "without a value in 'n': 2\n"),
+        ("gaps.csv --value n --reduce count,count_distinct", "3\t2\n", "in 'n': 2\n"),
+        ("gaps.csv --value n --reduce count,count_distinct,max", "3\t2\t7\n", "'007' as the"),
+        ('gaps.csv --map \'row["k"], row["n"]\' --reduce count', "a\t3\n", "a value: 2\n"),
+        ("gaps.csv --key n --value n --reduce count --sort --head 1", "\t0\n", "in 'n': 2\n"),
+        ("gaps.csv --value n --reduce 'first,count,len(values)'", "\t3\t5\n", "in 'n': 2\n"),
+        ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not get the missing"),
+    ],
+)
+def test_commands(shell, arguments, expected, says):
+    assert shell(arguments) == expected
+    messages = [line for line in shell.messages.splitlines(True) if "recognised" not in line]
+    assert says in "".join(messages) if says else not messages
