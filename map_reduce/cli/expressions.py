@@ -20,6 +20,7 @@ from map_reduce.cli.text_checks import MISSING, TextChecks
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError, did_you_mean, shown
 from map_reduce.util.column_names import find_name
+from map_reduce.util.user_warnings import warn
 from map_reduce.util.written_numbers import UNKNOWN, DecimalMarkError, parse_number
 
 MODULES = (
@@ -41,6 +42,7 @@ RECORD_NAMES = {
 
 _CONVERSIONS = ("num", "_num_or_text")
 _TEXT_FUNCTIONS = ("str", "format", "join", "strftime", "zfill", "ljust", "rjust")
+_CAPITALISED = {"line": "Line", "row": "Row", "f": "F"}
 _SUBMODULES = {"urllib": ("parse", "request")}
 _LAMBDA = re.compile(r"\s*lambda[\s:*]")
 _AWK_SYNTAX = (
@@ -111,8 +113,10 @@ class Inline:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
             self._converted = _FieldsAsNumbers().visit(_parse(text, flag))
             body = ast.unparse(_NamesInAnySpelling().visit(_with_checks(self._converted, flag)))
+            containers = {"f", "row"}.difference(_names_used_as_cells(whole))
             values = ", ".join(RECORD_NAMES[name] for name in given)
-            source = f"lambda _record: (lambda {', '.join(given)}: ({body}))({values})"
+            checks = "".join(f"_warn_of_column(_record, {n!r}) or " for n in {*given} - containers)
+            source = f"lambda _record: {checks}(lambda {', '.join(given)}: ({body}))({values})"
         scope = {**_HELPERS, "_separator": notation.separator, **_import_modules(self.names)}
         scope |= {"num": notation.to_number, "_num_or_text": notation.to_number_or_text}
         scope["_checked"] = TextChecks(f"--{flag} {text!r}", notation.decimal or "")
@@ -141,14 +145,6 @@ class Inline:
         return record == "row" or any(
             isinstance(_subscript_of(node, record), str) for node in ast.walk(self.tree)
         )
-
-    @property
-    def ambiguous_names(self) -> set[str]:
-        """The names of the record that it uses as one would use a column of the same name."""
-        if self.parameters:
-            return set()
-        containers = {"f", "row"}.difference(_names_used_as_cells(self.tree))
-        return (self.names & RECORD_NAMES.keys()) - containers
 
     def name_results(self) -> tuple[str, ...]:
         """Return a name for each cell of its result, such as ``city`` for ``row["city"]``."""
@@ -244,7 +240,20 @@ def _spelled(row: Any, name: str) -> str:
     return name if not isinstance(row, dict) or name in row else find_name(name, row) or name
 
 
+def _warn_of_column(record: Any, name: str) -> None:
+    """Warn if the record shows a column with a name of expressions, such as ``line``."""
+    can_show = type(record) is str or isinstance(record, dict)
+    if can_show and (name in record or _CAPITALISED.get(name, name) in record):
+        in_header = rf'(?i)(^|[,;|\t]) *"?{name}"? *([,;|\t]|$)|[{{,] *"{name}" *:'  # CSV or JSON
+        if isinstance(record, dict) or (re.search(in_header, record) and origin().number == 0):
+            warn(
+                f"the input has a column {name!r}, but the name {name} has another meaning in "
+                f'expressions. For the column write row["{name}"], and for the whole record f[0]'
+            )
+
+
 _HELPERS = {
+    "_warn_of_column": _warn_of_column,
     "_spelled": _spelled,
     "_split": _split,
     "_as_line": _as_line,

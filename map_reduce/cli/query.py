@@ -163,10 +163,6 @@ class Query:
         Args:
             limits: ``concurrency``, ``rate`` and ``retry``, for ``--map``, or else for ``--where``.
         """
-        if self._options.input_format != "lines":
-            inline = [part for part in self._record_functions if isinstance(part, Inline)]
-            for name in sorted({name for part in inline for name in part.ambiguous_names}):
-                records = records.filter(steps.check_for_column(name))
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
         items = self._select(records) if self._map is None else self._apply_map(records, limits)
@@ -220,8 +216,8 @@ class Query:
     @property
     def _counter_name(self) -> str:
         if self._options.value is None:
-            return "rows without a value"
-        return f"rows without a value in {shortened(repr(self._options.value), 60)}"
+            return steps.WITHOUT_VALUE
+        return f"{steps.WITHOUT_VALUE} in {shortened(repr(self._options.value), 60)}"
 
     @property
     def _map_has_values(self) -> bool:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,27 +17,7 @@ from map_reduce.util.user_warnings import warn
 NO_KEY = ()
 """The key of a total: it has no columns."""
 
-
-def check_for_column(name: str) -> Callable[[Any], bool]:
-    """Return a filter that keeps all records, and warns if they have a column such as ``line``."""
-    capitalised = name.title() if name.islower() else name
-    in_header = rf'(?i)(^|[,;|\t]) *"?{name}"? *([,;|\t]|$)|[{{,] *"{name}" *:'  # CSV or JSON
-
-    def check_names(record: Any) -> bool:
-        if type(record) is str:
-            is_column = (name in record or capitalised in record) and (
-                re.search(in_header, record) and origin().number == 0
-            )
-        else:
-            is_column = isinstance(record, Mapping) and (name in record or capitalised in record)
-        if is_column:
-            warn(
-                f"the input has a column {name!r}, but the name {name} has another meaning in "
-                f'expressions. For the column write row["{name}"]'
-            )
-        return True
-
-    return check_names
+WITHOUT_VALUE = "rows without a value"
 
 
 @dataclass(frozen=True)
@@ -154,7 +133,7 @@ class WithNumber:
     """
 
     convert: Callable[[Any], Any]
-    counter_name: str
+    counter_name: str = WITHOUT_VALUE
     text_reducer: str = ""
 
     def __call__(self, pair: Any) -> list[tuple[Any, Any]]:

@@ -124,10 +124,10 @@ def _files(tmp_path, monkeypatch):
     [
         ('seats.csv --value \'row["row"] + row["n"]\' --reduce max', "210\n", "num("),
         ('seats.csv --where \'row["n"] > row["row"]\' --key n --head 5', "9\n5\n", "num("),
-        ("seats.csv --where 'FNR == 2' --key line", "A,1,7,am,9\n", 'row["line"]'),
+        ("seats.csv --key line --reduce count --top 1", "A,1,7,am,9\t1\n", 'row["line"]'),
         ("seats.csv --where 'row == \"2\"' --reduce count", "0\n", 'row["row"]'),
         ("seats.jsonl --where 'line == \"A\"'", "", 'row["line"]'),
-        ("seats.csv --input-format lines --where 'line == \"A\"'", "", ""),
+        ("seats.csv --where 'f[0] == \"A\"'", "", ""),
         ("prose.txt --key line", "a line of text\nline\n", ""),
         ("seats.csv --key line --value n --reduce sum --sort", "A\t14\nB\t10\n", ""),
         ("seats.csv --key line,time --reduce count --top 1", "A\tam\t2\n", ""),
