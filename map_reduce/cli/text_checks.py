@@ -21,7 +21,7 @@ MISSING = NULL_TEXTS | {"-"}
 ZERO_PADDED = re.compile(r"\s*0\d")
 """Matches a text such as ``007``, which is more probably a code than an amount."""
 
-_OPERATORS = {
+_OPERATORS: dict[str, Callable[[Any, Any], Any]] = {
     "Eq": operator.eq,
     "NotEq": operator.ne,
     "Lt": operator.lt,
@@ -96,7 +96,7 @@ class TextChecks:
 
     def _readings(self, values: Sequence[Any]) -> Iterator[list[Any]]:
         """Yield the values as numbers, for each decimal mark with which all of them are numbers."""
-        readings = []
+        readings: list[Any] = []
         for value in values:
             if type(value) is str and _MAY_BE_NUMBER.fullmatch(value):
                 is_plain = value.isdecimal() and len(value) < 20
