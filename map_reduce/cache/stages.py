@@ -20,12 +20,14 @@ import msgspec
 
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
-from map_reduce.errors import MapReduceError
+from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.messages import OutputPart, parts_to_splits
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage
 from map_reduce.readers.storage.stamps import is_unchanged
+from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.secret_values import conceal_file, reveal
 
 log = LazyLogger(__name__)
 
@@ -37,9 +39,13 @@ class StageStore:
 
     Args:
         scratch: a folder for files on their way; by default the system's.
+        secrets: values to conceal in what is stored, besides those that this process knows.
     """
 
-    def __init__(self, store: CacheStore, scratch: Path | None = None) -> None:
+    def __init__(
+        self, store: CacheStore, scratch: Path | None = None, secrets: Secrets = ()
+    ) -> None:
+        self._secrets = secrets
         self._store = store
         self._scratch = scratch
 
@@ -63,12 +69,16 @@ class StageStore:
                 path = Path(folder, "entry")
                 written = _write_output(*output, blocks, path) if keeps_output else ()
                 for name in chain(written, _write_bad_records(stored, blocks, path)):
-                    if not (is_wanted() and self._store.put(stored.edition, name, path, owner)):
+                    if not (is_wanted() and self._put(stored.edition, name, path, owner)):
                         return
                 path.write_bytes(msgspec.msgpack.encode(stored))
-                self._store.put(cached.key, MANIFEST, path, owner)
+                self._put(cached.key, MANIFEST, path, owner)
         except (MapReduceError, OSError) as error:
             log.info("job %s: stage %d is not cached: %s", owner.job_id, cached.number, error)
+
+    def _put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
+        conceal_file(path, (*self._secrets, *known_secrets()))
+        return self._store.put(key, name, path, owner)
 
     def find(self, key: str) -> StoredStage | None:
         """Return the manifest of the stage with this key, if it has one in this format."""
@@ -95,8 +105,14 @@ class StageStore:
         return [entries[name] for name in names] if names and entries.keys() >= set(names) else None
 
     def read(self, entry: CacheEntry) -> bytes | None:
-        """Return the bytes of an entry; None if it is gone or damaged."""
-        return self._store.read(entry)
+        """Return the bytes of an entry; None if it is gone or damaged, or needs a secret that this
+        process lacks."""
+        data = self._store.read(entry)
+        try:
+            return data and reveal(data)
+        except ConfigError as error:
+            log.info("a stored stage cannot be reused: %s", error)
+            return None
 
     def _entries(self, key: str) -> dict[str, CacheEntry]:
         return {entry.name: entry for entry in self._store.find([key]).get(key, ())}

@@ -21,6 +21,7 @@ from map_reduce.cli.output import (
     write_summary,
 )
 from map_reduce.cli.tables import Layout
+from map_reduce.client.attached_dataset import attach_dataset
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
@@ -162,7 +163,9 @@ def _open_results(
         submitted, status = find_submitted(access, status.job_id)
         handle_type = PipelineHandle if status.progress.stages else JobHandle
         job: JobHandle | PipelineHandle[Any]
-        job = handle_type(access, submitted, status.name, show_progress=None)
+        job = attach_dataset(access, submitted, status) or handle_type(
+            access, submitted, status.name, show_progress=None
+        )
         job.hold()  # never let go, so fetching does not delete the results
         yield job
 

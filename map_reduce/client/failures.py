@@ -21,8 +21,10 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
 def _unpickle_cause(failure: Failure) -> BaseException | None:
     if not failure.exception:
         return None
+    from map_reduce.util.secret_values import reveal  # late: only a failed job needs it
+
     try:
-        cause = unpickle(failure.exception)
+        cause = unpickle(reveal(failure.exception))
     except Exception:  # noqa: BLE001  # unpickling runs the user's class; the message is enough
         return None
     return cause if isinstance(cause, BaseException) else None

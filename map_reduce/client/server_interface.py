@@ -27,7 +27,15 @@ if TYPE_CHECKING:
 
     from map_reduce import errors
     from map_reduce import job as job_api
-    from map_reduce.client import handle, health_notice, interrupts, launch, submission, task_output
+    from map_reduce.client import (
+        attached_dataset,
+        handle,
+        health_notice,
+        interrupts,
+        launch,
+        submission,
+        task_output,
+    )
     from map_reduce.client.cluster import health as cluster_health
     from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.health import ClusterHealth
@@ -62,6 +70,7 @@ if TYPE_CHECKING:
 else:
     errors = LazyModule("map_reduce.errors")
     job_api = LazyModule("map_reduce.job")
+    attached_dataset = LazyModule("map_reduce.client.attached_dataset")
     handle = LazyModule("map_reduce.client.handle")
     health_notice = LazyModule("map_reduce.client.health_notice")
     collection = LazyModule("map_reduce.pipeline.collection")
@@ -357,7 +366,8 @@ class ServerInterface:
     def attach(self, job_id: str) -> JobHandle:
         """Get the handle of a job that another program, or another person, has started.
 
-        If the job is a pipeline, this is a :class:`PipelineHandle`.
+        If the job is a pipeline, this is a :class:`PipelineHandle`. If the id is that of a dataset,
+        jobs and pipelines read the handle as that dataset, and only its ``release()`` deletes it.
 
         Args:
             job_id: the job's id (:attr:`JobHandle.id`, :meth:`jobs`), or the beginning of it.
@@ -373,7 +383,7 @@ class ServerInterface:
         submitted, status = launch.find_submitted(access, job_id)
         if status.progress.stages:
             return cast("JobHandle", self._pipelines().attach(submitted, status.name))
-        return handle.JobHandle(
+        return attached_dataset.attach_dataset(access, submitted, status, self) or handle.JobHandle(
             access, submitted, status.name, show_progress=self._progress, keeper=self
         )
 

@@ -77,6 +77,7 @@ from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
+from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.util.user_name import user_name
 
@@ -262,6 +263,7 @@ class _Submission:
         self.pickled = pickle_functions(
             job, private=access.is_private, chained=chained, packages=self._packages
         )
+        self._secrets = _find_held_secrets(self.pickled, access.is_private)
         self._imports = b""
         if access.is_private:
             self._imports = slow_imports(without_buffers(self.pickled))
@@ -273,7 +275,7 @@ class _Submission:
         self._placement = BlockPlacement(loads, loads)
         self._has_stored = False
         self._owner: Member | None = None  # the node that has taken the job
-        self.dataset_splits: tuple[Split, ...] = ()
+        self.dataset_splits: tuple[Split, ...] | None = None
 
     def _create_certificate(self, nodes: Sequence[Member]) -> Birth:
         """Choose the first members of the job's record from all nodes, because the answer of a
@@ -333,6 +335,7 @@ class _Submission:
             cache=cache,
             owner=self._access.certificate_name or user_name(),
             title=make_title(self._job.name, splits),
+            dataset=self.dataset_splits,
         )
         for retry in range(SUBMISSIONS_MAX):
             if retry:
@@ -365,15 +368,17 @@ class _Submission:
             self.job_id = self._certificate.name
             self._block_numbers = itertools.count()
             log.warning("job %s is submitted again, as job %s", old_id, self.job_id)
-            self.dataset_splits = self._copy_blocks(
-                self.dataset_splits, old_id, self.put_dataset_block
-            )
+            if spec.dataset:
+                self.dataset_splits = self._copy_blocks(
+                    spec.dataset, old_id, self.put_dataset_block
+                )
             return msgspec.structs.replace(
                 spec,
                 job_id=self.job_id,
                 birth=self._certificate.encode(),
                 functions=self.ship_functions(),
                 splits=self._copy_blocks(spec.splits, old_id, self.put_input),
+                dataset=self.dataset_splits,
                 cache=None if spec.cache is None else self._copy_reused_stages(spec.cache),
             )
         finally:
@@ -459,10 +464,20 @@ class _Submission:
         pickled = self.pickled
         digest = self._certificate.about
         if len(pickled) <= SPEC_INLINE_BYTES_MAX:
-            return Functions(pickled, None, digest, self._imports)
+            return Functions(pickled, None, digest, self._imports, self._secrets)
         self._has_stored = True
         ref = self._access.blocks.put(names.functions(self.job_id), pickled, digest=digest)
-        return Functions(b"", ref, digest, self._imports)
+        return Functions(b"", ref, digest, self._imports, self._secrets)
+
+
+def _find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
+    """Return the secrets in pickled functions that workers do not get with their environment."""
+    secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
+    if not secrets:
+        return ()
+    from map_reduce.util.secret_values import find_secrets  # late: many programs have no secret
+
+    return find_secrets(without_buffers(pickled), secrets)
 
 
 def _task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskRules:

@@ -6,6 +6,7 @@ Every process does this, so all that it needs is imported here, and thus in the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
@@ -22,6 +23,7 @@ from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival, buffers
+from map_reduce.util.environment import known_secrets, receive_secrets
 
 if TYPE_CHECKING:
     from map_reduce.execution.calls.function import ManagedFunction
@@ -127,6 +129,9 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
         FunctionError: the functions do not unpickle.
         OSError: the file cannot be read.
     """
+    receive_secrets(order.functions.secrets)
+    if known_secrets():  # a failure needs this module, and can leave no file or memory to import it
+        import_module("map_reduce.util.secret_values")
     if pickled is None:
         return load_functions(order.functions.inline, order.memory_mb_max)
     if isinstance(pickled, memoryview):

@@ -130,6 +130,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     cache: CachePlan | None = None
     owner: str = ""  # the name in the client's certificate, or its user; for people, not for access
     title: str = ""  # the name with the input and the script (``client/titles.py``)
+    dataset: tuple[Split, ...] | None = None  # of the dataset that the job owns; for clients
 
 
 class SubmitJob(ClientRequest, frozen=True):
@@ -283,6 +284,8 @@ class JobStatus(Response, frozen=True):
     """Sent with the tally, by the job's master and once the job has ended."""
     owner: str = ""
     title: str = ""
+    spec: BlockRef | None = None
+    """The block with the job's specification."""
 
 
 class GetOutput(ClientRequest, frozen=True):

@@ -132,7 +132,7 @@ class PipelineRunner:
             try:
                 if options.cache:
                     cache = reuse.PipelineCache(
-                        self.access, plan, inputs, source_names, options, name
+                        self.access, plan, inputs, source_names, options, job.name
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))
                     stages = stages._replace(stages=keyed, plan_cache=cache.prepare)

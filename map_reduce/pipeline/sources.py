@@ -59,7 +59,7 @@ class PipelineSource:
     def size_bytes(self) -> float:
         """Return its approximate size, without reading it; infinite if that is unknown."""
         data = self._data
-        if isinstance(data, Dataset):
+        if isinstance(data, StoredInput) and data.is_dataset:
             return data.size_bytes
         if isinstance(data, StoredInput | Iterator):
             return math.inf
@@ -150,7 +150,7 @@ def _describe(data: Any) -> str:
         paths = data.paths if isinstance(data, Files) else data
         return ", ".join(map(os.fsdecode, paths[:3]))
     if isinstance(data, StoredInput):
-        return "a dataset" if isinstance(data, Dataset) else "the results of a job"
+        return "a dataset" if data.is_dataset else "the results of a job"
     length = f" of {len(data):,}" if isinstance(data, Sized) else ""
     kind = "array" if type(data).__name__ == "ndarray" else type(data).__name__
     return f"{'an' if kind[0] in 'aeioAEIO' else 'a'} {kind}{length}"

@@ -61,7 +61,7 @@ def store_stage(cache: CacheStore, blocks: RingBlocks, scratch: Path, stage: End
     from map_reduce.cache.store import EntryOwner
 
     output, owner = (stage.end.parts, stage.end.samples), EntryOwner(stage.job_id, stage.job_name)
-    store = StageStore(cache, scratch)
+    store = StageStore(cache, scratch, stage.secrets)
     store.put(stage.cached, stage.stored, output, blocks, owner, stage.is_wanted)
 
 

@@ -129,7 +129,9 @@ class StatusFileWriter:
             folder = self._folder = self._folder or self._find_folder()
             if self._has_viewer(folder / VIEWER_FILE):
                 self._path = self._path or folder / f"{os.uname().nodename}-{os.getpid()}"
-                write_private(self._path, msgspec.msgpack.encode(self._collect(ended=ended)))
+                from map_reduce.util.secret_values import mask  # late: few scripts are watched
+
+                write_private(self._path, mask(msgspec.msgpack.encode(self._collect(ended=ended))))
             else:
                 self._remove_file()
         except (OSError, RuntimeError) as error:  # no home, a full disk, or no permission to write

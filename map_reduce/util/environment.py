@@ -8,6 +8,8 @@ run on the same machine, and a script can use its own tokens.
 On a cluster, workers have the environment of their node. Variables that the script has set or
 deleted since its start are sent with the job, except those whose names look secret: the user
 decides which secrets a cluster's disks and other users can see.
+
+The values of such variables are also kept out of files: see ``secret_values.py``.
 """
 
 from __future__ import annotations
@@ -41,6 +43,15 @@ AUTHTOKEN, but not TOKENIZERS_PARALLELISM."""
 SECRET_NAME_PARTS = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
 """Each match has one of these. Most names have none; then no script waits for the pattern."""
 
+SECRET_LENGTH_MIN = 8
+"""Shorter values are not searched for, because they occur in ordinary text and data."""
+
+SECRET_WORD_LENGTH_MIN = 16
+"""The same for a value that is a plain word or number, such as "postgres"."""
+
+Secrets = tuple[tuple[str, bytes], ...]
+"""The names and values of secret variables."""
+
 _PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
 
 THREAD_VARIABLES = (
@@ -54,6 +65,9 @@ _share: dict[str, str] = {}
 
 _added: list[str] = []
 """Those of THREAD_VARIABLES that the user has not set."""
+
+_received: dict[tuple[str, bytes], None] = {}
+"""The script's secrets that came with the functions of this worker."""
 
 
 def import_path() -> list[str]:
@@ -75,6 +89,37 @@ def looks_secret(name: str) -> bool:
     import re  # late: it would delay the start of workers
 
     return re.search(SECRET_NAME_PATTERN, name) is not None
+
+
+def known_secrets() -> Secrets:
+    """Return the secrets that this process knows: those in its environment, now or at its start,
+    and those that came with a job. The present values come first."""
+    # Each bad record asks, and the public mapping would decode all variables each time.
+    encoded = tuple(vars(os.environ).get("_data", os.environ).items())
+    return (*_select_secrets(encoded), *_received)
+
+
+@functools.lru_cache(maxsize=1)
+def _select_secrets(encoded: tuple[tuple[bytes, bytes], ...]) -> Secrets:
+    now = ((os.fsdecode(name), os.fsdecode(value)) for name, value in encoded)
+    secrets = (
+        (name, value.strip().encode("utf-8", "surrogatepass"))
+        for name, value in (*now, *_read_initial_environment().items())
+        if looks_secret(name) and name.isascii() and _is_secret_value(value.strip())
+    )
+    return tuple(dict.fromkeys(secrets))
+
+
+def _is_secret_value(value: str) -> bool:
+    """Whether a value is a secret itself, and not the path to one, and can be told from data."""
+    is_plain = value.isalpha() or value.isdigit()
+    is_long = len(value) >= (SECRET_WORD_LENGTH_MIN if is_plain else SECRET_LENGTH_MIN)
+    return is_long and not os.path.exists(value)
+
+
+def receive_secrets(secrets: Secrets) -> None:
+    """Note the secrets that a job's functions hold."""
+    _received.update(dict.fromkeys(secrets))
 
 
 def collect_variables(whole: bool) -> Mapping[str, str | None]:

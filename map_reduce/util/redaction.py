@@ -1,11 +1,12 @@
 """Removes passwords, signatures and tokens from text that is shown or stored.
 
-This is the only module that decides what a secret is. There are two rules:
+This module knows a secret by its place in the text. There are two rules:
 
 - An address that the library opens loses its password and its whole query, because a signature
   can have any name: :func:`redact_address`, :func:`redact_store_error`, :func:`redact_arguments`.
 - Other text, such as a bad record, loses only passwords in addresses and the values of parameters
   with names like ``signature`` or ``token``, because the user needs the rest: :func:`redact`.
+  It also loses the values of secret environment variables (``secret_values.py``).
 
 Every process imports this module, so its patterns are compiled only when they are used.
 """
@@ -14,6 +15,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+
+from map_reduce.util.environment import known_secrets
 
 WEB_SCHEMES = ("http", "https")
 S3_SCHEMES = ("s3", "s3a", "s3n")
@@ -56,7 +59,7 @@ def split_address(address: str) -> tuple[str, str, str, str]:
 def redact_address(address: str) -> str:
     """Return an address without its credentials and its query."""
     scheme, _, location, query = split_address(address)
-    return redact(f"{scheme}://{location}") + ("?…" if query else "")
+    return _redact_patterns(f"{scheme}://{location}") + ("?…" if query else "")
 
 
 def public_name(address: str) -> str:
@@ -75,7 +78,20 @@ def public_name(address: str) -> str:
 
 
 def redact(text: str) -> str:
-    """Return any text without the passwords of addresses and the values of secret parameters."""
+    """Return any text without the passwords of addresses, and without the values of secret
+    parameters and variables."""
+    return _redact_patterns(_hide_variables(text))
+
+
+def _hide_variables(text: str) -> str:
+    if not (text and (secrets := known_secrets())):
+        return text
+    from map_reduce.util.secret_values import hide  # late: many programs have no secret
+
+    return hide(text, secrets)
+
+
+def _redact_patterns(text: str) -> str:
     if "@" in text:
         text = re.sub(
             rf"({_SCHEME})(?!arn:)[^\s/?#:\[]*:(?!\d*[/?#])[^\s@]{{1,500}}@(?:[^\s/?#]*@)?",
@@ -100,7 +116,8 @@ def redact_argument(word: str) -> str:
     if match is None:
         return redact_links(word)
     before, scheme, slashes, rest = match.groups()
-    return redact(before) + redact_address(f"{scheme}://{rest}").replace("://", slashes, 1)
+    address = redact_address(f"{scheme}://{rest}").replace("://", slashes, 1)
+    return redact(before) + _hide_variables(address)
 
 
 def redact_arguments(words: Sequence[str]) -> list[str]:

@@ -13,9 +13,12 @@ import msgspec
 
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.caching.feeds import ENTRY_FORMAT, CachedFeed
+from map_reduce.errors import ConfigError
 from map_reduce.messages import derive_key
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.util.environment import known_secrets
 from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.secret_values import conceal, reveal
 
 log = LazyLogger(__name__)
 
@@ -50,8 +53,8 @@ def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun
     for entry in store.find([key]).get(key, ()):
         try:
             if (data := store.read(entry)) is not None:
-                return msgpack_decoder(FeedRun).decode(data)
-        except NOT_DECODABLE as error:
+                return msgpack_decoder(FeedRun).decode(reveal(data))
+        except (ConfigError, *NOT_DECODABLE) as error:
             log.info("the last run of %s cannot be read: %s", job_name, error)
     return None
 
@@ -61,7 +64,7 @@ def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRu
     try:
         with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
             path = Path(folder, _NAME)
-            path.write_bytes(msgspec.msgpack.encode(run))
+            path.write_bytes(conceal(msgspec.msgpack.encode(run), known_secrets()))
             store.put(_key(owner.label, feed), _NAME, path, owner)
     except OSError as error:
         log.info("this run of %s cannot be noted: %s", owner.label, error)

@@ -3,7 +3,8 @@
 The call is repeated in this process, where a debugger can stop at the error. The worker process
 sends the arguments of the call, if they are short, with the failure or the skipped record. So
 they are kept as long as the job is remembered, even if its data is gone. The program has the
-functions itself; for ``map-reduce replay`` it leaves a copy in the user's state folder.
+functions itself; for ``map-reduce replay`` it leaves a copy in the user's state folder. That
+copy and the calls lack the values of secret variables, which are taken from the environment again.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.data_folder import make_private
+from map_reduce.util.environment import known_secrets
 from map_reduce.util.redaction import mask_arguments
+from map_reduce.util.secret_values import BLANK, conceal, mask, reveal
 from map_reduce.util.user_folders import state_folder
 
 JOBS_MAX = 50
@@ -84,9 +87,10 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
         pdb: if the function raises, open the debugger at that line, and then return None.
 
     Raises:
+        JobError: the arguments hold a secret that this process lacks.
         Exception: what the function raises.
     """
-    phase, arguments = unpickle(call.pickled)
+    phase, arguments = unpickle(_reveal(call.pickled, "the record"))
     function = map if phase == "map" else reduce
     try:
         result = call_and_wait(function, *arguments)
@@ -99,6 +103,13 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
         print_user_traceback(error)
         debugger.post_mortem(error.__traceback__)
         return None
+
+
+def _reveal(data: bytes, what: str) -> bytes:
+    try:
+        return reveal(data, accepts_others=True)
+    except ConfigError as error:
+        raise JobError(f"{what} cannot be loaded: {error}") from None
 
 
 def print_user_traceback(error: Exception) -> None:
@@ -114,15 +125,19 @@ def _replay_folder() -> Path:
 
 
 def store_functions(job_id: str, job: Job) -> None:
-    """Store the functions for another program of this user, without the secrets of ``sys.argv``.
+    """Store the functions for another program of this user, without the secrets of the environment
+    and of ``sys.argv``.
 
     Raises:
         OSError: the state folder cannot be written to.
         FunctionError: the functions do not pickle any more.
     """
-    data = mask_arguments(pickle_functions(job), [str(word) for word in sys.argv])
+    data = pickle_functions(job)
     if len(data) > BYTES_MAX:
         return
+    words = (mask(str(word).encode("utf-8", "surrogatepass"), BLANK) for word in sys.argv)
+    concealed_words = [word.decode("utf-8", "surrogatepass") for word in words]
+    data = mask_arguments(conceal(data, known_secrets()), concealed_words)
     folder = _replay_folder()
     make_private(folder)
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
@@ -141,7 +156,8 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
             with the modules and settings that the job needs.
 
     Raises:
-        JobError: the functions are not stored on this machine.
+        JobError: the functions are not stored on this machine, or hold a secret that this process
+            lacks.
         FunctionError: the functions cannot be loaded here.
     """
     try:
@@ -151,6 +167,7 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
             f"the functions of job {job_id} are not on this machine. Replay the job on the "
             "machine that started it, or call job.replay() in the program that started it"
         ) from None
+    data = _reveal(data, f"the functions of job {job_id}")
     if alone:
         PROCESS.become_worker()
     try:

@@ -25,7 +25,14 @@ class StoredInput:
     """Data of a client that is in the ring and can be the input of jobs.
 
     While a job reads it, it is not deleted; it is deleted as soon as the last such job has ended.
+
+    Attributes:
+        is_dataset: if not, it is the results of a job.
+        size_bytes: only a dataset has it.
     """
+
+    is_dataset = False
+    size_bytes: int
 
     def __init__(self) -> None:
         self._pin_lock = threading.Lock()
@@ -72,9 +79,12 @@ class Dataset(StoredInput):
     reads it any more, or when its time is up.
 
     Attributes:
-        id: of the job that owns its blocks, as shown by ``map-reduce jobs``.
+        id: of the job that owns its blocks, as shown by ``map-reduce jobs``. Other programs
+            pass it to :meth:`ServerInterface.attach`.
         size_bytes: of its blocks, in one copy.
     """
+
+    is_dataset = True
 
     def __init__(
         self,

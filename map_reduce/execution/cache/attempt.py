@@ -22,7 +22,12 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from map_reduce.execution.bad_record_file import BadRecordFile
-from map_reduce.execution.cache.entry_file import OutputSummary, append_summary, read_summary
+from map_reduce.execution.cache.entry_file import (
+    OutputSummary,
+    append_summary,
+    read_summary,
+    reveal_entry,
+)
 from map_reduce.execution.cache.outputs import (
     OutputJoiner,
     PairJoiner,
@@ -127,6 +132,7 @@ class CachedAttempt:
         """Add an entry's output, or map its records if it is of no use."""
         name = OutputName.parse(cached.entry.name)
         assert name is not None
+        entry = None if entry is None else reveal_entry(entry)
         summary = None if entry is None else read_summary(entry)
         if entry is None or summary is None or (self._work.again and name.combiner == ADDED_UP):
             self._count(entries_unusable=int(summary is None))

@@ -6,7 +6,8 @@
 
 If records were left out, they follow the output (``pickling/skipped_records.py``).
 The summary comes last, so a finished output becomes an entry without being copied. The cache's
-store checks the file's bytes.
+store checks the file's bytes. If the file has a secret, all of it is concealed
+(``util/secret_values.py``).
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.errors import ConfigError
 from map_reduce.execution.shuffle.segments import HEADER, SegmentHeader, read_header
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.tally import Tally
+from map_reduce.util.environment import known_secrets
+from map_reduce.util.secret_values import MARK, conceal_file, reveal
 
 _LENGTH_BYTES = 4
 
@@ -50,6 +54,18 @@ def append_summary(path: Path, summary: OutputSummary) -> None:
     data = msgspec.msgpack.encode(summary)
     with open(path, "ab") as file:
         file.write(data + len(data).to_bytes(_LENGTH_BYTES, "big"))
+    conceal_file(path, known_secrets())
+
+
+def reveal_entry(entry: LocalEntry) -> LocalEntry | None:
+    """Return an entry with its secrets; None if this process lacks one, or cannot read it."""
+    try:
+        with entry.open() as file:
+            if file.read(len(MARK)) != MARK:
+                return entry
+            return LocalEntry(None, reveal(MARK + file.read()))
+    except (OSError, ConfigError):
+        return None
 
 
 def read_summary(entry: LocalEntry) -> OutputSummary | None:

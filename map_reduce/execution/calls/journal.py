@@ -13,9 +13,11 @@ from pathlib import Path
 
 import msgspec
 
+from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.pickling.aliases import adopt_tokens
+from map_reduce.util.secret_values import reveal
 
 
 class JournalRow(msgspec.Struct, frozen=True, array_like=True):
@@ -24,7 +26,8 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         digest: of the record; b"" if the job has no cache.
         origin: a digest of where the record comes from.
-        pickled: the function's result, or its exception if it ``has_failed``.
+        pickled: the function's result, or its exception if it ``has_failed``. Secrets in it
+            are concealed (``util/secret_values.py``).
     """
 
     number: int
@@ -70,6 +73,21 @@ class JournalWriter:
             numbers = [row.number for row in rows]
             name = journal_name(min(numbers), max(numbers) + 1, os.urandom(6).hex())
             self._hand_over(name, self._path)
+
+
+def keep_reusable_rows(path: Path) -> bool:
+    """Cut a journal down to what a later run uses: no failed call, and no printed line. These often
+    have a key in them. Returns whether a row is left.
+
+    Raises:
+        OSError, msgspec.DecodeError: the file cannot be read or written.
+    """
+    journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
+    rows = [msgspec.structs.replace(row, printed=[]) for row in journal.rows if not row.has_failed]
+    if rows and rows != journal.rows:
+        path.unlink()  # it can be a hard link to a block
+        path.write_bytes(msgspec.msgpack.encode(_JournalFile(journal.tokens, rows)))
+    return bool(rows)
 
 
 class JournalIndex:
@@ -126,5 +144,10 @@ def _read(path: Path, tokens: ObjectTokens) -> Iterable[tuple[object, ...]]:
     adopt_tokens(journal.tokens, tokens)
     for row in sorted(journal.rows, key=lambda row: row.number):
         is_free = not (row.has_failed or row.needs_origin)
-        encoded = msgspec.msgpack.encode(row)
+        try:
+            encoded = msgspec.msgpack.encode(
+                msgspec.structs.replace(row, pickled=reveal(row.pickled))
+            )
+        except ConfigError:  # its key was replaced since; another row can have the new one
+            continue
         yield row.number, row.digest, row.origin, not row.has_failed, is_free, encoded

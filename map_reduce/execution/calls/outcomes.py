@@ -15,7 +15,9 @@ from map_reduce.execution.faults import Fault, classify
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling import dumps
 from map_reduce.pickling.exceptions import pickle_exception
+from map_reduce.util.environment import known_secrets
 from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.secret_values import conceal
 
 log = LazyLogger(__name__)
 
@@ -64,6 +66,7 @@ class RecordCall:
         self.size_bytes += len(pickled) + sum(len(text) for _, text in printed)
         if not pickled:
             return None
+        pickled = conceal(pickled, known_secrets())
         identity = self.number, self.digest, self.origin_digest, self.needs_origin
         return JournalRow(*identity, self.error is not None, pickled, self.counters, printed)
 

@@ -1,7 +1,7 @@
 """Keeps the journals in which attempts note the outcomes of their calls (``design/calls.md``).
 
-They are temporary blocks of their job, so they outlast a node. A job with a cache also stores them
-there.
+They are temporary blocks of their job, so they outlast a node. A job with a cache also stores their
+successful calls there.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from map_reduce.blocks.disk_store import digest_of_file
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
+from map_reduce.execution.calls.journal import keep_reusable_rows
 from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
+from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
 from map_reduce.util.lazy import LazyLogger
 
@@ -48,7 +50,7 @@ class CallJournals:
             self._blocks.put_copy(ref, path)
         except (MapReduceError, OSError) as error:
             log.info("a journal of %s was not stored: %s", attempt, error)
-        if calls.limits.cache_key:
+        if calls.limits.cache_key and _prepare_for_cache(path):
             owner = EntryOwner(attempt.job_id, calls.label)
             self._cache.put(calls.limits.cache_key, name, path, owner)
         else:
@@ -77,3 +79,11 @@ class CallJournals:
                     self._cache.fetch(entry, unfinished / entry.name)
                 unfinished.replace(folder)
         return folder
+
+
+def _prepare_for_cache(path: Path) -> bool:
+    try:
+        return keep_reusable_rows(path)
+    except (OSError, *NOT_DECODABLE) as error:
+        log.info("a journal was not cached: %s", error)
+        return False

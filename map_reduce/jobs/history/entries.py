@@ -21,8 +21,9 @@ from map_reduce.messages import (
     Tally,
     Timeline,
 )
-from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder, msgpack_decoder
 from map_reduce.records.lease import Lease
+from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.redaction import redact, redact_links
 
 PAST_BYTES_MAX = 32 << 10
@@ -57,6 +58,7 @@ def redact_entry(job: PastJob) -> PastJob:
         replace(bad, where=redact(bad.where), record=redact(bad.record), error=redact(bad.error))
         for bad in job.tally.skipped
     )
+    warnings = tuple((redact(subject), redact(text)) for subject, text in job.tally.warnings)
     stages = (replace(stage, name=redact_links(stage.name)) for stage in job.progress.stages)
     return replace(
         _with_stages(job, stages),
@@ -64,7 +66,7 @@ def redact_entry(job: PastJob) -> PastJob:
         title=redact_links(job.title),
         command=redact_links(job.command),
         failure=failure,
-        tally=replace(job.tally, skipped=skipped),
+        tally=replace(job.tally, skipped=skipped, warnings=warnings),
     )
 
 
@@ -77,11 +79,24 @@ def without_secrets(job: PastJob) -> PastJob:
 
     replace = msgspec.structs.replace
     job = redact_entry(job)
+    if secrets := known_secrets():
+        job = _without_variables(job, secrets)
     failure = job.failure
     if failure is not None:
         failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
     skipped = tuple(replace(bad, call=safe(bad.call)) for bad in job.tally.skipped)
     return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
+
+
+def _without_variables(job: PastJob, secrets: Secrets) -> PastJob:
+    """Conceal the values in a job's pickles, and mask them in all else, such as its counters."""
+    from map_reduce.jobs.history import secrecy  # late: many programs have no secret
+    from map_reduce.util.secret_values import mask
+
+    failure = secrecy.conceal_failure(job.failure, secrets)
+    tally = secrecy.conceal_tally(job.tally, secrets)
+    data = msgspec.msgpack.encode(msgspec.structs.replace(job, failure=failure, tally=tally))
+    return msgpack_decoder(PastJob).decode(mask(data))
 
 
 def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:

@@ -21,6 +21,7 @@ from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import AnswerCallback
 from map_reduce.transport.threads import run_logging_errors
+from map_reduce.util.environment import Secrets
 
 
 class LocalPeer(Protocol):
@@ -55,6 +56,7 @@ class EndedStage(NamedTuple):
     stored: StoredStage
     end: StageEnd
     is_wanted: Callable[[], bool]
+    secrets: Secrets = ()  # that the job's functions hold
 
 
 class MasterContext(msgspec.Struct, frozen=True):

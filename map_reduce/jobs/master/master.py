@@ -101,6 +101,7 @@ from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.transport.effects import Sleep
+from map_reduce.util.environment import Secrets
 from map_reduce.util.lazy import LazyLogger
 
 log = LazyLogger(__name__)
@@ -181,6 +182,7 @@ class JobMaster:
         self._closing = threading.Event()
         self._lock = threading.Lock()
         self._name = self._owner = self._title = ""
+        self._secrets: Secrets = ()
         self._submitted_at_s = 0.0  # 0.0: unknown
         self._journal: Journal | None = None
         self._scheduler: JobScheduler | None = None
@@ -274,6 +276,7 @@ class JobMaster:
                 figures=self._figures() if with_details else Figures(),
                 owner=self._owner,
                 title=self._title,
+                spec=self.spec_ref,
             )
 
     def tasks(self, message: GetTasks) -> Message:
@@ -407,6 +410,7 @@ class JobMaster:
         with self._lock:
             self._name, self._journal = spec.name, journal
             self._owner, self._title = spec.owner, spec.title
+            self._secrets = spec.functions.secrets
             self._stages = stages = StageSequence(spec)
             self._submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
@@ -493,7 +497,7 @@ class JobMaster:
         if (described := self._stages.to_store(end)) is None:
             self._advance_stage(end)
             return
-        stage = EndedStage(self.job_id, self._name, *described, end, self._is_wanted)
+        stage = EndedStage(self.job_id, self._name, *described, end, self._is_wanted, self._secrets)
         self._context.driver.start(ThreadGroup.STORERS, self._store_stage(stage))
 
     def _is_wanted(self) -> bool:

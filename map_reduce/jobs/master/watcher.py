@@ -201,6 +201,7 @@ class Watcher:
                 figures=counted.figures,
                 owner=job.owner,
                 title=job.title,
+                spec=job.spec,
             )
 
     def tasks(self, message: GetTasks) -> Message:

@@ -416,11 +416,17 @@ class JobScheduler:
         self._mark()
         self._progress.close(self._real_s)
         self.commits.ended()
+        tally = self.ledger.tally.final()
+        if secrets := self.spec.functions.secrets:
+            from map_reduce.jobs.history import secrecy  # late: few jobs hold a secret
+
+            failure = secrecy.conceal_failure(failure, secrets)
+            tally = secrecy.conceal_tally(tally, secrets)
         self.ending = JobEnd(
             self._progress.show(phase, self.ledger, self._real_s),
             parts,
             failure,
-            tally=self.ledger.tally.final(),
+            tally=tally,
             figures=self.figures(),
             name=self.spec.name,
             submitted_at_s=self.spec.submitted_at_s,

@@ -1,0 +1,84 @@
+"""The handle of a dataset that was attached by its id.
+
+To the nodes a dataset is a job without input or results. Its specification lists its blocks.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from map_reduce.client.formatting import short_id
+from map_reduce.client.handle import JobHandle
+from map_reduce.client.inputs.kinds import AnyInput, RingInput
+from map_reduce.client.submission import SubmittedJob
+from map_reduce.errors import JobError
+from map_reduce.jobs.master.specification import decode_specification
+from map_reduce.messages import JobStatus, Split, get_split_bytes
+from map_reduce.session.cluster import Session
+
+
+class AttachedDataset(JobHandle[Any, Any]):
+    """A dataset from :meth:`ServerInterface.attach`. Jobs and pipelines read it as its items.
+
+    It has no results to fetch, and only :meth:`release` deletes it.
+
+    Args:
+        splits: None if they are not known.
+    """
+
+    is_dataset = True
+
+    def __init__(
+        self,
+        access: Session,
+        submitted: SubmittedJob,
+        name: str,
+        splits: tuple[Split, ...] | None,
+        keeper: object,
+    ) -> None:
+        super().__init__(access, submitted, name, show_progress=False, keeper=keeper)
+        self.size_bytes = sum(map(get_split_bytes, splits or ()))
+        self._splits = splits
+
+    def _ipython_display_(self) -> None:
+        print(repr(self))
+
+    def as_source(self) -> AnyInput:
+        """Return the input for a job. Raises JobError if it was released, or cannot be read."""
+        if self._monitor.is_released:
+            raise JobError(f"dataset {self.id} was released; store it again")
+        if self._splits is None:
+            raise JobError(
+                f"{short_id(self.id)} is a dataset of an earlier version of map-reduce, which only "
+                "the program that stored it can read. Upgrade that program and the nodes, and "
+                "store the dataset again"
+            )
+        return RingInput(self._splits, (), self.fetch_block)
+
+    def result(self, timeout_s: float | None = None) -> NoReturn:
+        """Raise JobError: a dataset has no results."""
+        name = short_id(self.id)
+        raise JobError(
+            f"{name} is a dataset, so it has items and no results. It is still stored. To get its "
+            f'items in Python, write server.read(server.attach("{name}")).collect()'
+        )
+
+    broadcast = _await_unfetched = result
+
+
+def attach_dataset(
+    access: Session, submitted: SubmittedJob, status: JobStatus, keeper: object = None
+) -> AttachedDataset | None:
+    """Return the handle if the job is a dataset. Raises ClusterError."""
+    progress = status.progress
+    if progress.stages or progress.map_tasks_total:
+        return None
+    splits = None
+    if status.spec is None:  # a node of an earlier version tells only that nothing was mapped
+        is_dataset = progress.phase == "done"
+    else:
+        spec = decode_specification(access.blocks.get(status.spec))
+        splits, pickled = spec.dataset, spec.functions.inline
+        is_earlier = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
+        is_dataset = splits is not None or is_earlier
+    return AttachedDataset(access, submitted, status.name, splits, keeper) if is_dataset else None

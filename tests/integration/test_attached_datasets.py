@@ -1,0 +1,87 @@
+"""A dataset that is attached by its id reads as its items, and stays until it is released."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from map_reduce import Csv, Options, ServerInterface, reducers
+from map_reduce.cli.entry_point import main
+from map_reduce.client import launch, submission
+from map_reduce.errors import JobError
+from map_reduce.testing import ChaosCluster
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ChaosCluster]:
+    with ChaosCluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def owner(cluster: ChaosCluster) -> Iterator[ServerInterface]:
+    with cluster.server() as server:
+        yield server
+
+
+def test_jobs_and_pipelines_read_it_and_only_release_deletes_it(
+    cluster: ChaosCluster, owner: ServerInterface
+) -> None:
+    stored = owner.dataset({"a": 1, "b": 2})
+    with cluster.server() as other:
+        attached = other.attach(stored.id)
+        job = other.startup(attached, lambda key, value: [(key, value)], reducers.sum)
+        assert job.result() == {"a": 1, "b": 2}
+        assert other.read(attached, options=Options(cache=True)).count() == 2
+    del attached, job, other
+    gc.collect()
+    assert owner.read(stored).collect() == [("a", 1), ("b", 2)]
+    owner.attach(stored.id).release()
+    assert stored.id not in [job.id for job in owner.jobs()]
+
+
+def test_a_dataset_of_files_keeps_their_format(owner: ServerInterface, tmp_path: Path) -> None:
+    (path := tmp_path / "towns.csv").write_text("town,people\nUlm,3\n")
+    with owner.dataset(Csv(path)) as stored:
+        path.unlink()
+        assert owner.read(owner.attach(stored.id)).collect() == [{"town": "Ulm", "people": "3"}]
+
+
+def test_the_input_that_a_pipeline_has_stored(owner: ServerInterface) -> None:
+    numbers = owner.read(iter(range(5)))
+    assert numbers.count() == 5
+    (job,) = (job for job in owner.jobs() if job.name == "input of a pipeline")
+    assert owner.read(owner.attach(job.id)).collect() == numbers.collect() == [0, 1, 2, 3, 4]
+
+
+def test_it_has_no_results_to_fetch(
+    cluster: ChaosCluster,
+    owner: ServerInterface,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with owner.dataset(range(5)) as stored:
+        attached = owner.attach(stored.id)
+        for fetch in (attached.result, attached.stream, attached.broadcast):
+            with pytest.raises(JobError, match="is a dataset"):
+                fetch()
+        with pytest.raises(JobError, match="is a dataset"):
+            attached.save(tmp_path / "out")
+        assert main(["fetch", stored.id, "--address", str(cluster.nodes[0].address)]) != 0
+        assert "is a dataset" in capsys.readouterr().err
+        assert owner.read(stored).count() == 5
+
+
+def test_a_dataset_of_an_earlier_release_is_refused(owner: ServerInterface) -> None:
+    # Its job had no input, and its specification did not list the blocks.
+    job_id = submission.submit(owner._access, launch.dataset_job("old", 60), [], slots=1).job_id
+    with pytest.raises(JobError, match="dataset of an earlier version"):
+        owner.read(owner.attach(job_id)).count()
+
+
+def test_a_job_without_input_is_no_dataset(owner: ServerInterface) -> None:
+    job = owner.startup([], lambda key, value: [], reducers.sum)
+    assert owner.attach(job.id).result() == {}

@@ -1,0 +1,128 @@
+"""A key from the environment is in no file that a run leaves, and later runs still work."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from map_reduce import Cache, Options, ServerInterface, reducers
+from map_reduce.client.history.records import find_script_record
+from map_reduce.client.history.replay import load_stored_functions, replay_call
+from map_reduce.errors import JobError, MapError
+from map_reduce.testing import ChaosCluster
+from map_reduce.util.user_warnings import warn
+
+NAME = "SHOP_API_KEY"
+TEXTS = ["cat", "dog", "cow"]
+SKIPPING = Options(cache=True, on_bad_record="skip:1")
+
+
+def new_key() -> str:
+    return f"sk-{os.urandom(12).hex()}"
+
+
+@pytest.fixture
+def key(monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setenv(NAME, key := new_key())
+    return key
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[ServerInterface]:
+    with ServerInterface(slots=1, quiet=True) as server:
+        yield server
+
+
+def files_with(key: str, *folders: Path) -> list[Path]:
+    files = (path for folder in folders for path in folder.rglob("*") if path.is_file())
+    return [path for path in files if key.encode() in path.read_bytes()]
+
+
+def asking(key: str) -> Callable[[str], tuple[str, int]]:
+    headers = {"X-Key": f"Token {key}"}
+
+    def ask(text: str) -> tuple[str, int]:
+        print("GET", headers)
+        if text == "dog":
+            raise ValueError(f"refused: {headers}")
+        return text, len(headers)
+
+    return ask
+
+
+def test_the_cache_has_no_failed_calls_and_no_printed_lines(
+    server: ServerInterface, own_surroundings: Path
+) -> None:
+    key = new_key()  # in no variable, so nothing can search for it
+    pipeline = server.read(TEXTS, options=SKIPPING).map(asking(key), concurrency=2)
+    for reused in (0, 2):
+        job = pipeline.start()
+        assert job.result() == [("cat", 1), ("cow", 1)]
+        assert job.report.cache == f"reused {reused} of 3 calls"
+    assert files_with(key, own_surroundings / "cache") == []
+
+
+def test_results_and_bad_records_with_a_key_are_reused(
+    server: ServerInterface, key: str, own_surroundings: Path
+) -> None:
+    links = server.read(TEXTS, options=SKIPPING).map(lambda text: f"{text}/{key}")
+    pipeline = links.filter(lambda link: link[0] == "c" or int(link))
+    for each in (pipeline, pipeline.distinct().sort()):
+        for is_reused in (False, True):
+            job = each.start(name=f"links of {key}")
+            assert job.result() == [f"cat/{key}", f"cow/{key}"]
+            assert [bad.record for bad in job.bad_records()] == [f"dog/{key}"]
+            assert job.report.cache.startswith("reused") == is_reused
+    assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
+
+
+def test_a_call_that_returns_its_key_is_made_once_for_each_key(
+    server: ServerInterface, monkeypatch: pytest.MonkeyPatch, own_surroundings: Path
+) -> None:
+    texts = server.read(["cat"], options=Options(cache=Cache(version="1")))
+    for key in (new_key(), new_key()):
+        monkeypatch.setenv(NAME, key)
+        for reused in (0, 1):
+            job = texts.map(lambda text: os.environ[NAME], concurrency=2).start()
+            assert job.result() == [key]
+            assert job.report.cache.startswith(f"reused {reused} of 1")
+        assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
+
+
+def test_replay_takes_the_key_from_the_environment(
+    server: ServerInterface, key: str, own_surroundings: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = asking(key)
+    job = server.startup([f"/{key}"], lambda _, path: ask("dog"), reducers.first)
+    with pytest.raises(MapError) as caught:
+        job.result()
+    assert key in str(caught.value.original)
+    server.history()  # writes the lines that wait
+    assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
+    (call,) = find_script_record(job.id).failed_calls
+    assert key.encode() not in call.pickled
+    with pytest.raises(ValueError, match=key):
+        replay_call(call, *load_stored_functions(job.id), pdb=False)
+    monkeypatch.delenv(NAME)
+    with pytest.raises(JobError, match=f"Set {NAME}"):
+        load_stored_functions(job.id)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
+def test_a_cluster_learns_the_secrets_that_functions_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    with ChaosCluster(1, keep_data=True) as cluster, cluster.server() as server:
+        monkeypatch.setenv(NAME, key := new_key())  # the node has started without it
+        ask = asking(key)
+        links = server.read(TEXTS, options=SKIPPING).map(ask).map(lambda _: warn(key) or key)
+        assert links.distinct().sort().collect() == [key]
+        with pytest.raises(MapError) as caught:
+            server.read(TEXTS).map(ask).collect()
+        assert key in str(caught.value.original)
+        assert len(server.history()) == 2
+        cluster.stop(node := cluster.nodes[0])
+        assert node.data_folder is not None
+        assert {path.name for path in files_with(key, node.data_folder)} <= {"journal"}

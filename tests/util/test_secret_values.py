@@ -1,0 +1,85 @@
+"""The values of secret variables are found in data, taken out, and put in again."""
+
+from __future__ import annotations
+
+import base64
+import pickle
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+
+from map_reduce.errors import ConfigError, shown
+from map_reduce.util import secret_values
+from map_reduce.util.environment import known_secrets
+from map_reduce.util.redaction import public_name, redact, redact_arguments
+from map_reduce.util.secret_values import conceal, conceal_file, reveal
+
+NAME, KEY = "SHOP_API_KEY", "sk-0a1b2c3d/4e5f+6a7b8c9d0e1f"
+
+
+@pytest.fixture(autouse=True)
+def _key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(NAME, KEY)
+
+
+@pytest.mark.parametrize(
+    "held",
+    [
+        f"Token {KEY}",
+        KEY.encode(),
+        urlencode({"appid": KEY}),
+        *(base64.b64encode(f"{user}:{KEY}".encode()) for user in ("a", "an", "ann")),
+    ],
+)
+def test_concealed_data_lacks_the_value_and_comes_back_whole(held: str | bytes) -> None:
+    data = pickle.dumps({"headers": [held]})
+    concealed = conceal(data, known_secrets())
+    assert (held if isinstance(held, bytes) else held.encode())[-20:-4] not in concealed
+    assert reveal(concealed) == data
+    with pytest.raises(pickle.UnpicklingError):
+        pickle.loads(concealed)
+
+
+def test_only_replay_accepts_another_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    concealed = conceal(pickle.dumps(KEY), known_secrets())
+    monkeypatch.setenv(NAME, KEY.upper())
+    assert pickle.loads(reveal(concealed, accepts_others=True)) == KEY.upper()
+    with pytest.raises(ConfigError, match=f"{NAME} .* has another value"):
+        reveal(concealed)
+    monkeypatch.setenv(NAME, KEY + "0")
+    with pytest.raises(ConfigError, match="has another value"):
+        reveal(concealed, accepts_others=True)
+    monkeypatch.delenv(NAME)
+    with pytest.raises(ConfigError, match=f"is not set. Set {NAME}"):
+        reveal(concealed, accepts_others=True)
+
+
+def test_a_value_is_found_between_two_chunks_of_a_file(tmp_path: Path) -> None:
+    data = bytes(secret_values.CHUNK_BYTES - 5) + KEY.encode()
+    (path := tmp_path / "entry").write_bytes(data)
+    conceal_file(path, known_secrets())
+    assert KEY.encode() not in path.read_bytes()
+    assert reveal(path.read_bytes()) == data
+
+
+def test_texts_lose_the_value_and_its_shortened_ends() -> None:
+    assert redact(f"{KEY} has expired") == "… has expired"
+    assert redact(shown(f"key {KEY}", 20)) == "'key '…"
+    assert redact(f"{KEY[:10]}...{KEY[-10:]}") == "..."
+    assert redact_arguments(["--with", KEY, f"https://host/{KEY}/a"])[1:] == [
+        "…",
+        "https://host/…/a",
+    ]
+
+
+def test_the_name_of_a_file_does_not_depend_on_the_environment() -> None:
+    assert public_name(f"https://host/{KEY}/a") == f"https://host/{KEY}/a"
+
+
+@pytest.mark.parametrize("value", ["4096", "postgres", "100000000", __file__], ids=range(4))
+def test_words_numbers_and_paths_are_no_secrets(
+    value: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(NAME, value)
+    assert redact(f"at {value}") == f"at {value}"
