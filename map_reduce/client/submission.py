@@ -80,6 +80,7 @@ from map_reduce.shipping.installed_imports import digest_of_imports, slow_import
 from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.util.user_name import user_name
+from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.client import health_notice, package_check
@@ -335,6 +336,7 @@ class _Submission:
             cache=cache,
             owner=self._access.certificate_name or user_name(),
             title=make_title(self._job.name, splits),
+            warnings=warnings_so_far(),
             dataset=self.dataset_splits,
         )
         for retry in range(SUBMISSIONS_MAX):
