@@ -335,7 +335,7 @@ class Job(msgspec.Struct, frozen=True):
         if not self.name:
             name = getattr(self.map, "__qualname__", type(self.map).__name__)
             force_setattr(self, "name", name)
-        elif isinstance(self.name, str):
+        if isinstance(self.name, str):
             force_setattr(self, "name", redact_links(self.name))
 
     @property

@@ -19,8 +19,8 @@ from __future__ import annotations
 import binascii
 import functools
 import re
-from hashlib import blake2b
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote, quote_plus
 
 import msgspec
@@ -40,7 +40,7 @@ _TEXT_FORMS = 5
 _ELLIPSIS = re.compile(r"""(['"]?…|\.\.\.)""")
 
 
-class _Gap(msgspec.Struct, frozen=True, array_like=True):
+class _Gap(NamedTuple):
     """The places of one form of a variable's value. The order of these fields is a format."""
 
     name: str
@@ -125,7 +125,7 @@ def reveal(data: bytes, *, accepts_others: bool = False) -> bytes:
         start = len(MARK) + _LENGTH_BYTES
         end = start + int.from_bytes(data[len(MARK) : start], "big")
         whole = bytearray(memoryview(data)[end:])
-        for gap in reversed(msgspec.msgpack.decode(data[start:end], type=list[_Gap])):
+        for gap in map(_Gap._make, reversed(msgspec.msgpack.decode(data[start:end]))):
             form = _fill(gap, accepts_others)
             for offset in gap.offsets:
                 whole[offset : offset + len(form)] = form
@@ -147,6 +147,8 @@ def _fill(gap: _Gap, accepts_others: bool) -> bytes:
 
 
 def _digest(form: bytes) -> bytes:
+    from hashlib import blake2b  # late: little data has a secret
+
     return blake2b(form, digest_size=8).digest()
 
 
