@@ -17,10 +17,12 @@ from map_reduce.cli.output import (
     Printer,
     check_bad_records_file,
     choose_style,
+    plain_warnings,
     prepare_output,
     write_summary,
 )
 from map_reduce.cli.tables import Layout
+from map_reduce.client.attached_dataset import attach_dataset
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
@@ -56,7 +58,7 @@ def fetch_results(options: argparse.Namespace) -> int:
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)
-    with _open_results(options.address, options.certs_folder, options.job) as job:
+    with plain_warnings(), _open_results(options.address, options.certs_folder, options.job) as job:
         if options.output is None:
             layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
             Printer(style, layout, options.top).print(job.stream())
@@ -162,7 +164,9 @@ def _open_results(
         submitted, status = find_submitted(access, status.job_id)
         handle_type = PipelineHandle if status.progress.stages else JobHandle
         job: JobHandle | PipelineHandle[Any]
-        job = handle_type(access, submitted, status.name, show_progress=None)
+        job = attach_dataset(access, submitted, status) or handle_type(
+            access, submitted, status.name, show_progress=None
+        )
         job.hold()  # never let go, so fetching does not delete the results
         yield job
 

@@ -19,6 +19,7 @@ from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
 from map_reduce.util.lazy import LazyModule
+from map_reduce.util.user_warnings import one_run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,7 +28,15 @@ if TYPE_CHECKING:
 
     from map_reduce import errors
     from map_reduce import job as job_api
-    from map_reduce.client import handle, health_notice, interrupts, launch, submission, task_output
+    from map_reduce.client import (
+        attached_dataset,
+        handle,
+        health_notice,
+        interrupts,
+        launch,
+        submission,
+        task_output,
+    )
     from map_reduce.client.cluster import health as cluster_health
     from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.health import ClusterHealth
@@ -62,6 +71,7 @@ if TYPE_CHECKING:
 else:
     errors = LazyModule("map_reduce.errors")
     job_api = LazyModule("map_reduce.job")
+    attached_dataset = LazyModule("map_reduce.client.attached_dataset")
     handle = LazyModule("map_reduce.client.handle")
     health_notice = LazyModule("map_reduce.client.health_notice")
     collection = LazyModule("map_reduce.pipeline.collection")
@@ -242,7 +252,7 @@ class ServerInterface:
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._access.check_usable()
-        with self._reporting_interrupt("the job was not started"):
+        with one_run(), self._reporting_interrupt("the job was not started"):
             started = launch.start_job(
                 self._access,
                 job,
@@ -311,7 +321,7 @@ class ServerInterface:
 
     def _store_dataset(self, job: job_api.Job, data: Any) -> Dataset:
         self._access.check_usable()
-        with self._reporting_interrupt("the dataset was not stored"):
+        with one_run(), self._reporting_interrupt("the dataset was not stored"):
             return launch.store_dataset(self._access, job, data, keeper=self)
 
     def explain(
@@ -349,7 +359,7 @@ class ServerInterface:
             )
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
         self._access.check_usable()
-        with self._reporting_interrupt("nothing runs on"):
+        with one_run(), self._reporting_interrupt("nothing runs on"):
             return launch.estimate_job(
                 self._access, job, data, sample, _choose_submit(job), keeper=self
             )
@@ -357,7 +367,8 @@ class ServerInterface:
     def attach(self, job_id: str) -> JobHandle:
         """Get the handle of a job that another program, or another person, has started.
 
-        If the job is a pipeline, this is a :class:`PipelineHandle`.
+        If the job is a pipeline, this is a :class:`PipelineHandle`. If the id is that of a dataset,
+        jobs and pipelines read the handle as that dataset, and only its ``release()`` deletes it.
 
         Args:
             job_id: the job's id (:attr:`JobHandle.id`, :meth:`jobs`), or the beginning of it.
@@ -373,7 +384,7 @@ class ServerInterface:
         submitted, status = launch.find_submitted(access, job_id)
         if status.progress.stages:
             return cast("JobHandle", self._pipelines().attach(submitted, status.name))
-        return handle.JobHandle(
+        return attached_dataset.attach_dataset(access, submitted, status, self) or handle.JobHandle(
             access, submitted, status.name, show_progress=self._progress, keeper=self
         )
 

@@ -7,7 +7,7 @@ import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork
-from map_reduce.messages.calls import CallStatus, CallWork
+from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.splits import BlockRef, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
@@ -38,6 +38,9 @@ class Functions(msgspec.Struct, frozen=True, array_like=True):
     """A digest of the installed packages that the script has imported, and of what their import
     depends on. A node imports them only once for jobs with the same digest. For a node in the
     script's process, the names of packages whose import takes seconds."""
+    secrets: tuple[tuple[str, bytes], ...] = ()
+    """The script's secret variables whose values are in the pickle. Nodes and workers need them to
+    keep them out of the cache and the history."""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True):
@@ -345,6 +348,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tally: Tally = Tally()
     rest: Rest | None = None
     kept: KeptOutput | None = None
+    streak: FailureStreak | None = None  # in a stage with limits for calls
 
 
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):

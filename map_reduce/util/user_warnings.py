@@ -17,8 +17,8 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import Context, ContextVar
 from itertools import islice
 
 from map_reduce.errors import MapReduceWarning, shortened
@@ -56,22 +56,34 @@ class WarningLog:
 
 _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=None)
 
+_process_logs: list[WarningLog] = []
+"""A worker process has one, for the warnings that belong to no attempt, such as those that arise
+while it loads its job's functions. They hold for all of its attempts, so each reports them."""
 
-def warn(text: str, *, subject: str = "") -> None:
+
+def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
     """Tell the user what was seen, and what to write.
 
     Args:
         subject: the same for all warnings that say the same, such as "stray quotes". The default is
             the text.
+        of_process: the cause arises once in a worker process, and holds for all its later attempts.
 
     Raises:
         MapReduceWarning: in the script, if the user's filter turns warnings into errors.
     """
     log = _log.get()
+    if _process_logs and (of_process or log is None):
+        log = _process_logs[0]
     if log is None:
         raise_warning(text)
     else:
         log.add(subject or text, text)
+
+
+def log_warnings_of_process() -> None:
+    """Keep the warnings that arise outside an attempt, because this process is a worker."""
+    _process_logs[:] = [WarningLog(raises=False)]
 
 
 @contextmanager
@@ -85,15 +97,26 @@ def logged_warnings(*, raises: bool) -> Iterator[WarningLog]:
         _log.reset(token)
 
 
+def one_run() -> AbstractContextManager[object]:
+    """Let the block be one run of the script, or a part of the run that has begun already."""
+    return logged_warnings(raises=True) if _log.get() is None else nullcontext()
+
+
+def context_for_warnings() -> Context:
+    """Return a context that is empty but for the present log, for work in other threads."""
+    context = Context()
+    context.run(_log.set, _log.get())
+    return context
+
+
 def no_warnings() -> AbstractContextManager[WarningLog]:
     """Leave out the warnings of this thread, for work that is repeated later."""
     return logged_warnings(raises=False)
 
 
 def warnings_so_far() -> Warnings:
-    """Return what the innermost :func:`logged_warnings` has collected."""
-    log = _log.get()
-    return () if log is None else log.as_tuple()
+    """Return what the innermost :func:`logged_warnings` and the process have collected."""
+    return join_warnings(*(log.as_tuple() for log in (*_process_logs, _log.get()) if log))
 
 
 def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
