@@ -49,6 +49,14 @@ def check(case, seed=None):
 
 
 @seeds(1, 3)
+def test_with_a_seed(server, broadcasts, seeds):
+    """The places that items carry change no result."""
+    for seed in seeds:
+        case = draw_case(server, 2 * seed + broadcasts)
+        check(case._replace(pipeline=server.read(case.pipeline, options=Options(seed=1))), seed)
+
+
+@seeds(1, 3)
 def test_with_a_cache(server, broadcasts, seeds):
     """The second run gets the counters of the first from the cache."""
     for seed in seeds:

@@ -1,0 +1,19 @@
+"""``map-reduce run --seed``."""
+
+import pytest
+
+
+@pytest.fixture
+def numbers(tmp_path):
+    path = tmp_path / "numbers.txt"
+    path.write_text("".join(f"{number}\n" for number in range(100)))
+    return path
+
+
+def test_a_seed_repeats_the_draws(shell, numbers):
+    command = f"{numbers} --where 'random.random() < 0.5' --seed"
+    assert shell(f"{command} 0") == shell(f"{command} 0") != shell(f"{command} 1")
+
+
+def test_shell_commands_refuse_a_seed(shell, numbers):
+    assert "--seed does not reach" in shell(f"{numbers} --mapper cat --seed 0", status=2)
