@@ -73,7 +73,7 @@ class Files(Generic[_Key, _Record]):
         encoding: encoding of the text. If a file begins with a byte-order mark, that one wins.
         errors: what to do with bytes that are not valid in it, as for :func:`open`.
         members: a pattern for the files to read in archives, such as ``"*.csv"``; by default all
-            that are not hidden.
+            that can have records, with a warning about the others.
         storage_options: options of fsspec for the addresses, such as credentials. They go to the
             nodes with the job.
 

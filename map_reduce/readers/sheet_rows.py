@@ -11,7 +11,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import Rows, TextFormat
@@ -19,13 +19,19 @@ from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
 from map_reduce.readers.workbooks import Sheet
 from map_reduce.util.column_names import AnySpellingRow
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from map_reduce.readers.workbook_cells import NumberedRow
 
 SAMPLE_ROWS = 200
 """How many rows with cells show where the table is."""
 
-PIECE_ROWS = 1 << 10
+PIECE_BYTES = 1 << 16
 
-NumberedRow = tuple[int, list[Any]]
+REPETITION_MAX = 16
+"""How many times longer the lines can be than what the workbook may unpack to. Many cells can refer
+to one long text, and a line has a place for each empty cell."""
 
 _TIME_TYPES: dict[str, Callable[[Any], Any]] = {
     "date": datetime.date.fromisoformat,
@@ -87,13 +93,20 @@ class _SheetText(ConvertedText):
     def __init__(self, sheet: Sheet, wanted: Rows, path: str, size_bytes: int) -> None:
         super().__init__()
         self._size_bytes = size_bytes
-        rows = islice(enumerate(sheet.rows()), max(0, wanted.skip), None)
-        filled = ((number, row) for number, row in rows if any(map(_is_filled, row)))
+        self._sheet = sheet
+        self._where = f"the sheet {sheet.name!r} in {path!r}"
+        self._has_given_names = bool(wanted.columns)
+        self._has_warned = False
+        filled = (
+            (number, row)
+            for number, row in sheet.rows()
+            if number >= wanted.skip and any(map(_is_filled, row.values()))
+        )
         sample = [*islice(filled, SAMPLE_ROWS)]
         if sheet.others and not wanted.part:
             others = ", ".join(map(repr, sheet.others))
             self.findings.append(f"the sheet {sheet.name!r}, not {others} (sheet=)")
-        self._names: list[Any] = []
+        self._names: dict[int, Any] = {}
         self.columns: dict[int, str] = {}
         if sample and wanted.columns:
             first_column = min(min(_filled_columns(row)) for _, row in sample)
@@ -101,7 +114,7 @@ class _SheetText(ConvertedText):
         elif sample:
             titles = _count_title_rows(sample) if wanted.skip < 0 else 0
             (number, self._names), *sample = sample[titles:]
-            where = f"row {number + 1} of the sheet {sheet.name!r} in {path!r}"
+            where = f"row {number + 1} of {self._where}"
             self.columns = _name_columns(self._names, sample, where)
             if titles:
                 self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
@@ -109,24 +122,49 @@ class _SheetText(ConvertedText):
 
     def __iter__(self) -> Iterator[PieceAt]:
         encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
-        written = 0
-        while batch := [*islice(self._rows, PIECE_ROWS)]:
-            lines = []
-            for number, row in batch:
-                if row != self._names:
-                    cells = [row[at] if at < len(row) else None for at in self.columns]
-                    lines += ["\n" * (number - written), encode(cells), "\n"]
-                    written = number + 1
-            if lines:
-                yield "".join(lines).encode(), self._size_bytes
+        bytes_max = REPETITION_MAX * self._sheet.parts.bytes_max
+        piece = bytearray()
+        written = total_bytes = 0
+        for number, row in self._rows:
+            if row == self._names:
+                continue
+            if not (self._has_given_names or row.keys() <= self.columns.keys()):
+                self._warn_of_other_columns(number, row)
+            line = encode([*map(row.get, self.columns)])
+            piece += b"\n" * (number - written) + f"{line}\n".encode()
+            written = number + 1
+            total_bytes += len(line)
+            if total_bytes > bytes_max:
+                raise self._sheet.parts.too_large(f"its rows take more than {bytes_max:,} bytes")
+            if len(piece) >= PIECE_BYTES:
+                yield bytes(piece), self._size_bytes
+                piece.clear()
+        if piece:
+            yield bytes(piece), self._size_bytes
+
+    def _warn_of_other_columns(self, number: int, row: dict[int, Any]) -> None:
+        if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):
+            self._has_warned = True
+            warn(
+                f"cells of {self._where} are left out, such as {_letter(min(others))}{number + 1}: "
+                f"their column has no name, and is empty in the first {SAMPLE_ROWS} rows. To read "
+                "them, name the column in the sheet, or pass Excel(…, header=[…], skip_lines=…)",
+                subject="cells beside the table",
+            )
 
 
 def _is_filled(cell: Any) -> bool:
     return bool(cell.strip()) if isinstance(cell, str) else cell is not None
 
 
-def _filled_columns(row: list[Any]) -> set[int]:
-    return {at for at, cell in enumerate(row) if _is_filled(cell)}
+def _filled_columns(row: dict[int, Any]) -> set[int]:
+    return {at for at, cell in row.items() if _is_filled(cell)}
+
+
+def _letter(column: int) -> str:
+    from openpyxl.utils import get_column_letter
+
+    return str(get_column_letter(column + 1))
 
 
 def _count_title_rows(sample: list[NumberedRow]) -> int:
@@ -149,7 +187,7 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
         number, row = sample[later]
         if filled[later] >= table:
             is_apart = later > index and number > sample[later - 1][0] + 1
-            below = sample[later + 1][1] if later + 1 < len(sample) else []
+            below = [*sample[later + 1][1].values()] if later + 1 < len(sample) else []
             is_above_figures = any(isinstance(cell, int | float | datetime.date) for cell in below)
             is_below_groups = (
                 later == index + 1 and is_above_figures and min(table) in filled[index]
@@ -157,16 +195,14 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
             if (is_apart or is_below_groups) and all(isinstance(row[at], str) for at in table):
                 return later
             break
-    return index if any(isinstance(cell, str) for cell in sample[index][1]) else 0
+    return index if any(isinstance(cell, str) for cell in sample[index][1].values()) else 0
 
 
-def _name_columns(names: list[Any], below: list[NumberedRow], where: str) -> dict[int, str]:
+def _name_columns(names: dict[int, Any], below: list[NumberedRow], where: str) -> dict[int, str]:
     """Return the names by the positions of their columns. One without a name gets its letter."""
-    from openpyxl.utils import get_column_letter
-
     named = _filled_columns(names)
     columns = {
-        at: str(names[at]).strip() if at in named else get_column_letter(at + 1)
+        at: str(names[at]).strip() if at in named else _letter(at)
         for at in sorted(named.union(*(_filled_columns(row) for _, row in below)))
     }
     name, count = Counter(columns.values()).most_common(1)[0]

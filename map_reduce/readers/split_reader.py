@@ -16,16 +16,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from map_reduce.errors import InputChangedError, InputUnreadableError
+from map_reduce.errors import InputChangedError, InputUnreadableError, is_missing_package
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
 from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.line_endings import LineEnds, line_ends
 from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
-from map_reduce.readers.storage.unpacking import detect_packing, unpack
+from map_reduce.readers.storage.unpacking import decompress, detect_packing
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
@@ -200,12 +201,17 @@ def _unpack_texts(
             packed: Any = stream
         else:
             packed = PushbackStream(first, stream)
-        members = "" if is_member else format.rows.members
-        for name, inner in unpack(packed, packing, path, members):
-            texts = _unpack_texts(
-                inner, name, format, source, piece_bytes, depth + 1, is_member or name != path
-            )
-            yield from texts if name == path else _member_texts(texts, name, format)
+        if packing not in ARCHIVE_READERS:
+            text = decompress(packed, packing, path)
+            yield from _unpack_texts(text, path, format, source, piece_bytes, depth + 1, is_member)
+            return
+        from map_reduce.readers.members import choose_members  # late: few jobs need it
+
+        pattern = "" if is_member else format.rows.members
+        for member in choose_members(packed, packing, path, format, pattern):
+            name = f"{path}/{member.name}"
+            texts = _unpack_texts(member, name, format, source, piece_bytes, depth + 1, True)
+            yield from _member_texts(texts, name, format)
 
 
 def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
@@ -214,6 +220,8 @@ def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Itera
     try:
         yield from texts
     except InputUnreadableError as error:
+        if "members=" not in str(error) and not is_missing_package(error):
+            error.args = (f"{error}. To leave it out, choose files with members= or --members",)
         yield Text(path, format, 0, 0, _failing(error), True)
 
 

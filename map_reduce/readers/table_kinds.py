@@ -26,6 +26,16 @@ _FORMATS = {
 
 _ENDING = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
 
+_DOCUMENT = re.compile(
+    r"(^|/)((?i:read_?me)([-_.][^/]*)?|(LICEN[CS]E|COPYING)(\.txt)?)$"
+    r"|(?i:\.(md|rst|html?|xml|ya?ml))$"
+)
+
+
+def is_document(path: str) -> bool:
+    """Return whether a name is that of a README, a licence or another text that is no table."""
+    return bool(_DOCUMENT.search(path))
+
 
 def format_of_name(path: str) -> str:
     """Return the format that a name such as ``a.csv.gz`` stands for, or ""."""

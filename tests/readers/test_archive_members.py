@@ -1,48 +1,186 @@
-"""Hidden files in archives are left out, and the others can be chosen."""
+"""The files of an archive or a pattern are read, or a warning says that they are not."""
 
+import gzip
 import io
+import stat
 import tarfile
 import zipfile
 
 import pytest
 from reader_helpers import records
 
-from map_reduce import Files
-from map_reduce.errors import InputUnreadableError
+from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords, WholeFiles
+from map_reduce.client.inputs.kind_detection import as_table
+from map_reduce.errors import InputUnreadableError, MapReduceWarning
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+LINK = None
+TABLE, ROW = "city,amount\nRome,10\n", {"city": "Rome", "amount": "10"}
+PROSE = "Sales by city\nFree to use, for all.\nSee the web site.\n"
+
+
+def write_zip(path, files):
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, data in files.items():
+            member = zipfile.ZipInfo(name)
+            member.external_attr = stat.S_IFLNK << 16 if data is LINK else 0
+            archive.writestr(member, "target" if data is LINK else data)
+    return path
+
+
+def write_tar(path, files):
+    with tarfile.open(path, "w:gz") as archive:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            if data is LINK:
+                member.type, member.linkname, data = tarfile.LNKTYPE, "target", b""
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data.encode() if type(data) is str else data))
+    return path
+
+
+def write_folder(path, files):
+    path.mkdir()
+    for name, data in files.items():
+        (path / name).write_bytes(data.encode() if type(data) is str else data)
+    return path / "*"
+
+
+@pytest.fixture(params=[write_zip, write_tar])
+def archive(request, tmp_path):
+    return lambda files: request.param(tmp_path / "download", files)
+
+
+@pytest.fixture(params=[write_zip, write_tar, write_folder])
+def download(request, tmp_path):
+    return lambda files: request.param(tmp_path / "download", files)
+
+
+@pytest.fixture
+def read(tmp_path):
+    return lambda files: [record for _, record in records(files, tmp_path)]
+
 
 VISIBLE = ["./a.csv", "s/2024/b.csv", "s/README.txt"]
-HIDDEN = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", ".git/c.csv", "s/Thumbs.db"]
-
-
-@pytest.fixture(params=["zip", "tar"])
-def archive(request, tmp_path):
-    path = tmp_path / "archive"
-    with zipfile.ZipFile(path, "w") if request.param == "zip" else tarfile.open(path, "w:gz") as to:
-        for name in VISIBLE + HIDDEN:
-            if request.param == "zip":
-                to.writestr(name, name)
-            else:
-                member = tarfile.TarInfo(name)
-                member.size = len(name)
-                to.addfile(member, io.BytesIO(name.encode()))
-    return path
+HIDDEN = [".profile", "s/.config/d.csv"]
+METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db"]
 
 
 @pytest.mark.parametrize(
     ("members", "expected"),
     [
-        (None, VISIBLE),
+        (None, VISIBLE + HIDDEN),
         ("*.csv", VISIBLE[:2]),
         ("2024/*", VISIBLE[1:2]),
         ("s/**/*.*", VISIBLE[1:]),
-        (".git/*", [".git/c.csv"]),
+        (".config/*", HIDDEN[1:]),
     ],
 )
-def test_members(archive, members, expected):
-    found = records(Files(archive, members=members), archive.parent)
-    assert [line for _, line in found] == expected
+@pytest.mark.parametrize("kind", [Files, WholeFiles])
+def test_members(archive, read, kind, members, expected):
+    path = archive({name: name for name in VISIBLE + HIDDEN + METADATA})
+    assert read(kind(path, members=members)) == expected
 
 
-def test_a_pattern_that_matches_nothing(archive):
+def test_a_pattern_that_matches_nothing(archive, read):
     with pytest.raises(InputUnreadableError, match=r"no file that matches '\*.tsv'.*README"):
-        records(Files(archive, members="*.tsv"), archive.parent)
+        read(Files(archive({"README": "a"}), members="*.tsv"))
+
+
+@pytest.mark.parametrize("size", [10, 1 << 16, 1 << 19])
+def test_a_hidden_file_is_read_to_its_end(archive, read, size):
+    path = archive({".history": "x" * size, ".old.gz": gzip.compress(b"y"), "z": "z"})
+    assert read(Files(path)) == ["x" * size, "y", "z"]
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [("latest", LINK), (".git/HEAD", "b"), (".a.swp", b"b0VIM\0\0"), (".face", b"\xff\xd8\xff")],
+)
+def test_members_that_are_passed_over_are_named(archive, read, name, data):
+    path = archive({name: data, "a.log": "a"})
+    with pytest.warns(MapReduceWarning, match=f"1 file of .* left out: '{name}'.*--members"):
+        assert read(Files(path)) == ["a"]
+    assert read(Files(path, members="*.log")) == ["a"]
+
+
+def test_a_link_that_was_asked_for_is_named(archive, read):
+    with pytest.warns(MapReduceWarning, match=r"'b\.log' \(links"):
+        assert read(Files(archive({"a.log": "a", "b.log": LINK}), members="*.log")) == ["a"]
+
+
+def test_a_member_that_cannot_be_read_names_the_argument(archive, read):
+    path = archive({"a.csv": TABLE, "b.zip": b"PK\5\6" + bytes(18)})
+    with pytest.raises(InputUnreadableError, match=r"b\.zip' is a zip archive inside.*members="):
+        read(Csv(path))
+
+
+@pytest.mark.parametrize("other", ["README.txt", "LICENSE", "about.md", "notes.txt", "z.txt"])
+@pytest.mark.parametrize(
+    ("kind", "name", "data"),
+    [
+        (Csv, "sales.csv", TABLE),
+        (JsonLines, "sales.jsonl", '{"city": "Rome", "amount": "10"}\n'),
+        (JsonArray, "sales.json", '[{"city": "Rome", "amount": "10"}]'),
+    ],
+)
+def test_text_beside_tables_is_left_out(download, read, kind, name, data, other):
+    path = download(dict(sorted({other: PROSE, name: data}.items())))
+    with pytest.warns(MapReduceWarning, match=f"left out: '.*{other}' .of another kind"):
+        assert read(kind(path)) == [ROW]
+
+
+def test_all_files_that_are_left_out_are_counted(archive, read):
+    others = {".gitignore": "*.tmp\n", "package.json": "{}", "README": PROSE, ".gitkeep": ""}
+    path = archive({"a.csv": TABLE, **others})
+    with pytest.warns(MapReduceWarning, match=r"3 files .*'.gitignore', 'package.json', 'README'"):
+        assert read(Csv(path)) == [ROW]
+    assert read(Csv(path, members="*.csv")) == [ROW]
+
+
+@pytest.mark.parametrize(
+    "names", [("a.txt", "b.dat"), ("a.csv", "a.csv.1"), ("a.csv", "readme.csv"), ("a.csv", "b.TSV")]
+)
+def test_tables_of_any_name_are_read(download, read, names):
+    assert read(Csv(download(dict.fromkeys(names, TABLE)))) == [ROW, ROW]
+
+
+def test_tables_of_one_column_keep_their_order(download, read):
+    path = download({f"{number:02}.txt": f"n\n{number}\n" for number in range(20)})
+    assert read(Csv(path)) == [{"n": str(number)} for number in range(20)]
+
+
+@pytest.mark.parametrize("text", [TABLE, "city\nRome\n"])
+def test_a_doubtful_file_is_read_with_a_warning(download, read, text):
+    path = download({"a.txt": text, "b.csv": text})
+    with pytest.warns(MapReduceWarning, match=r"are read as records.*a\.txt'"):
+        assert [row["city"] for row in read(Csv(path))] == ["Rome", "Rome"]
+
+
+def test_a_readme_among_longer_records_is_read_with_a_warning(download, read):
+    path = download({"README": "genes", "a.fa": ">a"})
+    with pytest.warns(MapReduceWarning, match="are read as records.*README"):
+        assert read(TextRecords(path, begin=">")) == ["genes", ">a"]
+
+
+def test_a_file_that_is_named_in_full_is_read(tmp_path, read):
+    write_folder(tmp_path / "a", {"README": TABLE, "a.csv": TABLE})
+    assert read(Csv(tmp_path / "a/README", tmp_path / "a/a.csv")) == [ROW, ROW]
+
+
+def test_a_readme_does_not_decide_the_kind_of_table(download):
+    path = download({"README": PROSE, "notes": "none", "sales.jsonl": '{"city": "Rome"}\n'})
+    assert type(as_table(path, ["city"])) is JsonLines
+
+
+def test_a_warning_that_is_an_error_is_not_taken_for_damage(tmp_path, read):
+    path = write_tar(tmp_path / "a", {"a": "a"})
+    path.write_bytes(gzip.decompress(path.read_bytes())[:1024])
+    with pytest.raises(MapReduceWarning, match="no mark at its end"):
+        read(Files(path))
+
+
+def test_members_of_whole_bytes_are_warned_of(archive, read):
+    with pytest.warns(MapReduceWarning, match="no effect"):
+        read(WholeFiles(archive({"a": "a"}), binary=True, members="a"))

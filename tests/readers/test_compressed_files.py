@@ -10,6 +10,7 @@ import os
 import struct
 import sys
 import tarfile
+import warnings
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +22,7 @@ from reader_helpers import line_records
 from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
-from map_reduce.errors import InputUnreadableError
+from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
@@ -148,17 +149,16 @@ def test_a_member_of_a_zip_that_cannot_be_unpacked_is_one_unreadable_file(
     assert says in unread.reason
 
 
-def test_a_tar_archive_without_an_end_is_read_with_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_tar_archive_without_an_end_is_read_with_a_warning(tmp_path: Path) -> None:
     path = tmp_path / "logs.tar"
     data = tarred({"a": b"one\n", "b": b"two\n"})
     path.write_bytes(data)
-    assert line_records(path) == [(0, "one"), (0, "two")]
-    assert not caplog.messages
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert line_records(path) == [(0, "one"), (0, "two")]
     path.write_bytes(data[: data.index(b"b\0")])
-    assert line_records(path) == [(0, "one")]
-    assert "logs.tar has no mark at its end" in caplog.text
+    with pytest.warns(MapReduceWarning, match=r"logs\.tar' has no mark at its end"):
+        assert line_records(path) == [(0, "one")]
 
 
 @pytest.mark.parametrize("damage", ["cut", "noise"])

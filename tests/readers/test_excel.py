@@ -1,8 +1,12 @@
 """Sheets as people save them give the rows of the clean table."""
 
 import datetime as dt
+import random
+import struct
 import sys
+import tracemalloc
 import zipfile
+from collections import deque
 
 import openpyxl
 import pytest
@@ -10,8 +14,10 @@ from reader_helpers import records
 
 from map_reduce import Csv, Excel
 from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import read_file_blocks
 from map_reduce.client.inputs.table_warnings import warn_of_non_data_rows
-from map_reduce.errors import InputUnreadableError, is_missing_package
+from map_reduce.errors import InputUnreadableError, MapReduceWarning, is_missing_package
+from map_reduce.readers import workbook_cells, workbook_parts
 
 NAMES, ROME, OSLO = ["city", "amount", "note"], ["Rome", 10, "x"], ["Oslo", 7.5]
 ROWS = [{"city": "Rome", "amount": 10, "note": "x"}, {"city": "Oslo", "amount": 7.5, "note": None}]
@@ -132,3 +138,150 @@ def test_advice(path, monkeypatch):
     with pytest.raises(InputUnreadableError, match=r"pip install openpyxl") as raised:
         read(path)
     assert is_missing_package(raised.value)
+
+
+SHEET, STRINGS, STYLES = "xl/worksheets/sheet1.xml", "xl/sharedStrings.xml", "xl/styles.xml"
+
+
+def save_xml(path, rows="", strings="", others=(), method=zipfile.ZIP_DEFLATED):
+    """Save a workbook whose parts have this XML."""
+    save(path, Sales=[])
+    with zipfile.ZipFile(path) as book:
+        parts = {name: book.read(name) for name in book.namelist()}
+    parts[SHEET] = f"<worksheet><sheetData>{rows}</sheetData></worksheet>"
+    parts[STRINGS] = f"<sst>{strings}</sst>"
+    with zipfile.ZipFile(path, "w", method) as book:
+        for name, data in (parts | dict(others)).items():
+            book.writestr(name, data)
+
+
+def inline(text, place=""):
+    return f'<c {place and f"r={place!r}"} t="inlineStr"><is><t>{text}</t></is></c>'
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("a_x000D_\nb_x000d__x0009_c", "a\r\nb\r\tc"),
+        ("_x005F_x000D_", "_x000D_"),
+        ("_x005F_x005F__x000D_", "_x005F_\r"),
+        ("_xD83D__xDE00_", "\N{GRINNING FACE}"),
+        ("_xD83D_ _x00D_ max005F_a _X000D_", "_xD83D_ _x00D_ max005F_a _X000D_"),
+    ],
+)
+@pytest.mark.parametrize(
+    "cell", ['<c t="s"><v>0</v></c>', inline("%"), '<c t="str"><f>A1</f><v>%</v></c>']
+)
+def test_escapes_are_decoded_once(path, cell, written, meant):
+    cell = cell.replace("%", f"({written})")
+    save_xml(
+        path, f"<row>{cell}</row><row>{cell}<c><v>1</v></c></row>", f"<si><t>({written})</t></si>"
+    )
+    assert read(path, skip_lines=0) == [{f"({meant})": f"({meant})", "B": 1}]
+
+
+def test_forms_of_cells_that_other_programs_write(path):
+    runs = "<r><t>a_x00</t></r><r><rPr><b/></rPr><t>0D_</t></r><rPh><t>sound</t></rPh>"
+    save_xml(
+        path,
+        '<row r="2"><c r="B2"><f t="shared" si="0">A2*2</f></c><c r="A2" t="s"><v>0</v></c></row>'
+        '<x:row r="3"><x:c r="B3"><x:f t="shared" si="0"/></x:c></x:row>'
+        '<row r="3"><c t="d"><v>2024-02-29T08:00:00</v></c><c t="str"><f>""</f><v/></c></row>',
+        f"<si>{runs}</si>",
+    )
+    assert read(path, header=["a", "b"]) == [
+        {"a": "a_x000D_", "b": "=A2*2"},
+        {"a": None, "b": "=A3*2"},
+        {"a": dt.datetime(2024, 2, 29, 8), "b": None},
+    ]
+
+
+def test_dates_that_count_from_1904(path):
+    book = openpyxl.Workbook()
+    book.epoch = dt.datetime(1904, 1, 1)
+    book.active.append([dt.date(2024, 2, 29)])
+    book.save(path)
+    assert read(path, header=["day"]) == [{"day": dt.date(2024, 2, 29)}]
+
+
+def test_cells_beside_the_table_are_warned_of(path):
+    save(path, Sales=[NAMES, *[ROME] * 200, [*ROME, "late"]])
+    with pytest.warns(MapReduceWarning, match="left out, such as D202"):
+        assert read(path) == ROWS[:1] * 201
+
+
+@pytest.fixture
+def low_limits(monkeypatch):
+    monkeypatch.setattr(workbook_parts, "ALWAYS_UNPACKED_BYTES", 1 << 20)
+    monkeypatch.setattr(workbook_parts, "TEXT_BYTES_MAX", 1 << 17)
+    monkeypatch.setattr(workbook_cells, "TEXT_BYTES_MAX", 1 << 17)
+    monkeypatch.setattr(workbook_cells, "SHARED_STRINGS_BYTES_MAX", 1 << 19)
+    monkeypatch.setattr(workbook_cells, "STYLES_MAX", 100)
+
+
+def assert_refused_in_little_memory(path, message):
+    tracemalloc.start()
+    try:
+        with pytest.raises(InputUnreadableError, match=message):
+            deque(read_file_blocks(describe_input(Excel(path)), 1), maxlen=0)
+        assert tracemalloc.get_traced_memory()[1] < 8 << 20
+    finally:
+        tracemalloc.stop()
+
+
+LONG, SHARED = f"<si><t>{'x' * 30_000}</t></si>", '<c t="s"><v>0</v></c>'
+NOISE = random.Random(1).randbytes(100_000)
+FORMULA = f'<row><c r="A1"><f t="shared" si="0">"{"x" * 8000}"</f></c></row>'
+TOO_LARGE = {
+    "strings": ({"strings": "<si><t>ab</t></si>" * 200_000}, "100 times as much"),
+    "rows": ({"rows": "<row><c><v>1</v></c></row>" * 200_000}, "100 times as much"),
+    "styles": ({"others": {STYLES: "<xf/>" * 800_000}}, "100 times as much"),
+    "padded": ({"rows": "<row/>" * 800_000, "others": {"a.png": NOISE}}, "100 times as much"),
+    "all strings": ({"strings": LONG * 20}, "shared strings unpack"),
+    "many styles": ({"others": {STYLES: f"<cellXfs>{'<xf/>' * 101}</cellXfs>"}}, "100 styles"),
+    "cell": ({"rows": f"<row>{inline('x' * 500_000)}</row>"}, "has a text of over"),
+    "long row": ({"rows": f"<row>{SHARED * 9000}</row>", "strings": LONG}, "a row has more"),
+    "wide row": ({"rows": f"<row>{'<c/>' * 100_000}</row>"}, "18,278 columns"),
+    "far row": ({"rows": '<row r="2000000000"/>'}, "4,194,304 rows"),
+    "repeated": (
+        {"rows": f"<row>{inline('a')}</row>" + f"<row>{SHARED}</row>" * 600, "strings": LONG},
+        "its rows take more",
+    ),
+    "formulas": (
+        {"rows": FORMULA + '<row><c r="A2"><f t="shared" si="0"/></c></row>' * 200},
+        "its formulas take",
+    ),
+    "deep": ({"rows": "<a>" * 200_000}, "levels deep"),
+    "entities": ({"others": {SHEET: '<!DOCTYPE a [<!ENTITY b "c">]><a>&b;</a>'}}, "DOCTYPE"),
+    "bzip2": ({"method": zipfile.ZIP_BZIP2}, "not compressed with deflate"),
+}
+
+
+@pytest.mark.parametrize("shape", TOO_LARGE)
+def test_workbooks_beyond_a_limit_are_refused(path, low_limits, shape):
+    arguments, message = TOO_LARGE[shape]
+    save_xml(path, **arguments)
+    assert_refused_in_little_memory(path, message)
+
+
+def test_a_false_size_does_not_lift_the_limit(path):
+    save_xml(path, others={STYLES: "<a>" + " " * (20 << 20)})
+    data = bytearray(path.read_bytes())
+    struct.pack_into("<I", data, data.rindex(STYLES.encode()) - 22, 1000)
+    path.write_bytes(data)
+    assert_refused_in_little_memory(path, "is damaged")
+
+
+def test_a_large_workbook_of_the_usual_ratio_is_read(path, low_limits):
+    texts = [f"{number:x>300}" for number in range(4000)]
+    save_xml(
+        path, "".join(f"<row>{inline(text, f'A{at + 1}')}</row>" for at, text in enumerate(texts))
+    )
+    assert [row["a"] for row in read(path, header=["a"])] == texts
+
+
+def test_far_cells_are_read(path):
+    save_xml(
+        path, f'<row>{inline("a", "XFD1")}</row><row r="1048576">{inline("b", "XFD1048576")}</row>'
+    )
+    assert records(Excel(path), path.parent) == [(1_048_575, {"a": "b"})]

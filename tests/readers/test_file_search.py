@@ -132,6 +132,19 @@ def numbers(rows: list[dict[str, int]]) -> list[int]:
     return sorted(row["n"] for row in rows)
 
 
+def test_notes_beside_tables_are_left_out(anywhere: Place) -> None:
+    files = {"README": b"Sales\nFree\n", "a.csv": b"n,m\n1,2\n", "notes.txt": b"Made\nby Ann\n"}
+    archive = io.BytesIO()
+    with zipfile.ZipFile(archive, "w") as writer:
+        for name, data in files.items():
+            anywhere.put(f"sales/{name}", data)
+            writer.writestr(name, data)
+    anywhere.put("sales.zip", archive.getvalue())
+    for path in ("sales/*", "sales.zip"):
+        with pytest.warns(UserWarning, match=r"2 files of .* left out: .*README'.*notes\.txt'"):
+            assert anywhere.read(Csv, path) == [{"n": "1", "m": "2"}]
+
+
 def test_a_table_has_files_with_any_ending(with_folders: Place) -> None:
     for number, name in enumerate(["a.parquet", "000000_0", "b.parq", "x=1/c.PARQUET"]):
         with_folders.put(f"t/{name}", table(number))

@@ -120,6 +120,11 @@ def describe_input(
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
         _check_encoding(data.encoding, data.errors)
         rows = Rows(**data._rows(), members=data.members or "")
+        if rows.kind == "bytes" and rows.members:
+            warn(
+                "members= and --members have no effect on the bytes of whole files: map gets each "
+                "archive as it is. Unpack it, and pass its files"
+            )
         text_format = TextFormat(data.encoding, data.errors, rows=rows)
         listed = list_files(
             data.paths,

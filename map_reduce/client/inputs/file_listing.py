@@ -51,6 +51,9 @@ else:  # only for files
 WARNINGS_MAX = 3
 """The number of warnings about the files of one address."""
 
+_CHOSEN_KINDS = ("csv", "json", "array", "detected", "grouped", "separated")
+"""The kinds of records for which a README would pass as data."""
+
 
 def stat_file(path: str) -> os.stat_result:
     """Return the file's status.
@@ -109,7 +112,8 @@ def list_files(
     for path in user_paths:
         try:
             is_address = local.is_address(path)
-            groups.append(remote_files.matches(path) if is_address else _match_local(path, format))
+            group = remote_files.matches(path) if is_address else _match_local(path, format)
+            groups.append(_of_kind(group, format, storage_options))
         except InputMissingError as error:
             if not skip_unreadable or glob.has_magic(path):
                 raise
@@ -154,6 +158,17 @@ class _PathMatches(msgspec.Struct, frozen=True):
     path: str
     files: Sequence[str | StoredFile]
     is_listed: bool
+
+
+def _of_kind(group: _PathMatches, format: TextFormat, storage_options: str) -> _PathMatches:
+    """Leave out files of another kind, unless a pattern asks for one ending, as ``*.txt`` does."""
+    has_ending = re.search(r"\.\w+(\?\w+=.*)?$", group.path)
+    if has_ending or len(group.files) < 2 or format.rows.kind not in _CHOSEN_KINDS:
+        return group
+    from map_reduce.client.inputs.pattern_choice import choose_matches  # late: few jobs need it
+
+    storage = Storage(options=storage_options)
+    return replace(group, files=choose_matches(group.path, group.files, format, storage))
 
 
 def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:

@@ -1,15 +1,16 @@
 """Finds out what kind of table is in files that were given only by their paths.
 
 It is used where columns are asked for by name, which plain lines do not have. The name of the
-first file decides, or else its first bytes.
+first file decides, or else its first bytes. A README or notes before it do not count.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Generator
 from contextlib import closing
+from itertools import islice
 from typing import Any
 
 from map_reduce.client.inputs.describe import describe_input
@@ -19,8 +20,16 @@ from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.files import INPUT_FORMATS, Files, Parquet, TableOfAnyKind
 from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.split_reader import read_text_streams
-from map_reduce.readers.table_kinds import format_of_binary, format_of_name, format_of_text
+from map_reduce.readers.table_kinds import (
+    format_of_binary,
+    format_of_name,
+    format_of_text,
+    is_document,
+)
 from map_reduce.util.user_warnings import no_warnings
+
+FILES_MAX = 8
+"""How many files are tried, if the first ones are no tables."""
 
 
 def as_table(data: Any, columns: Collection[str] = ()) -> Any:
@@ -74,24 +83,35 @@ def _detect(files: Files, columns: Collection[str]) -> str:
         describe_input(Parquet(*files.paths, storage_options=files.storage_options))
         return "parquet"
     assert isinstance(listed, FileInput)
+    first = ""
+    with closing(_detect_each(listed, columns)) as detected:
+        for path, format in islice(detected, FILES_MAX):
+            is_aside = os.path.basename(path).startswith(".") or is_document(path)
+            if not format or format_of_name(path) or not (format == "lines" or is_aside):
+                return format
+            first = first or format
+    return first or "lines"
+
+
+def _detect_each(
+    listed: FileInput, columns: Collection[str]
+) -> Generator[tuple[str, str], None, None]:
+    """Yield the path and format of each file or member that is not empty; "" for a pipe."""
     for path in listed.paths:
         if path in listed.pipes:
-            return ""
-        if format := _detect_in_file(path, listed, columns):
-            return format
-    return "lines"
-
-
-def _detect_in_file(path: str, listed: FileInput, columns: Collection[str]) -> str:
-    """Return the format of a file, or "" if it is empty."""
-    with open_input(path, listed) as (file, whole, _):
-        if not whole.end:
-            return ""
-        if format := format_of_binary(file.read_at(0, DETECTION_BYTES)):
-            return format
-    with closing(read_text_streams(whole, DETECTION_BYTES)) as texts:
-        for text in texts:
-            data = b"".join(piece for _, (piece, _) in zip(range(2), text.pieces, strict=False))
-            if beginning := data.decode(text.format.encoding, "replace").strip():
-                return format_of_text(beginning, text.path, columns)
-    return ""
+            yield path, ""
+            return
+        with open_input(path, listed) as (file, whole, _):
+            if not whole.end:
+                continue
+            format = format_of_binary(file.read_at(0, DETECTION_BYTES))
+        if format:
+            yield path, format
+            continue
+        with closing(read_text_streams(whole, DETECTION_BYTES)) as texts:
+            for text in texts:
+                data = b"".join(piece for piece, _ in islice(text.pieces, 2))
+                if beginning := data.decode(text.format.encoding, "replace").strip():
+                    yield text.path, format_of_text(beginning, text.path, columns)
+                    if len(data) >= DETECTION_BYTES:  # it is no note, and long to pass over
+                        return

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -116,7 +117,7 @@ def _check_sheet_rows(path: str, files: FileInput) -> str:
     with file_splits.open_input(path, files) as (_, whole, _):
         if whole.end > WORKBOOK_BYTES_MAX:
             return ""
-    blocks = [*file_splits.read_split_blocks(whole, INSPECTED_BYTES)]
+    blocks = deque(file_splits.read_split_blocks(whole, INSPECTED_BYTES), maxlen=1)
     if not blocks:
         return ""
     row = blocks[-1].records(len(blocks[-1].data))[-1][1]

@@ -1,17 +1,17 @@
 """Opens the members of a zip or tar archive, one after another.
 
+A member is a name and a stream, or None for a link or a device. Folders are no members.
 The libraries are imported when they are first needed.
 """
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable, Iterator
-from fnmatch import fnmatchcase
 from typing import Any
 
 from map_reduce.errors import InputUnreadableError
-
-NAMES_SHOWN = 5
+from map_reduce.util.user_warnings import warn
 
 _ENCRYPTED = 1
 """The flag of an encrypted member in a zip archive."""
@@ -39,7 +39,9 @@ def _zip_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
             f"{path!r} is an Office document, which has no lines; save it as CSV or as text"
         )
     for member in archive.infolist():
-        if not member.is_dir():
+        if stat.S_ISLNK(member.external_attr >> 16):
+            yield member.filename, None
+        elif not member.is_dir():
             yield member.filename, _ZipMember(archive, member, path)
 
 
@@ -91,62 +93,17 @@ def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
                 raise tarfile.ReadError(str(error)) from error
             except errors.EmptyHeaderError:
                 if archive.offset:  # some programs write no end, so it cannot be an error
-                    import logging  # late: it is slow to import
-
-                    logging.getLogger(__name__).warning(
-                        "%s has no mark at its end: if it was cut off, files are missing", path
+                    warn(
+                        f"{path!r} has no mark at its end: if it was cut off, files are missing. "
+                        "Check that it is complete",
+                        subject="an archive without an end",
                     )
                 raise
 
     with tarfile.open(fileobj=source, mode="r|", tarinfo=_TarMember) as archive:
         for member in archive:
-            if member.isreg():
-                yield member.name, archive.extractfile(member)
-
-
-def choose_members(
-    members: Iterator[tuple[str, Any]], pattern: str, path: str
-) -> Iterator[tuple[str, Any]]:
-    """Yield the members that match a pattern, or all if it is "". Hidden ones are left out, unless
-    the pattern names them.
-
-    Raises:
-        InputUnreadableError: the archive has files, but none is chosen.
-    """
-    wanted = pattern.removeprefix("./").split("/")
-    hidden_wanted = [*filter(_is_hidden, wanted)]
-    left_out: list[str] = []
-    is_any_chosen = False
-    for name, member in members:
-        parts = [part for part in name.split("/") if part not in ("", ".", "..")]
-        is_hidden = any(
-            _is_hidden(part) and not any(fnmatchcase(part, each) for each in hidden_wanted)
-            for part in parts
-        )
-        if not is_hidden and (not pattern or _matches(parts, ["**", *wanted])):
-            is_any_chosen = True
-            yield name, member
-        elif len(left_out) < NAMES_SHOWN and not name.startswith("__MACOSX/"):
-            left_out.append(name)
-    if left_out and not is_any_chosen:
-        problem = f"no file that matches {pattern!r}" if pattern else "only hidden files"
-        raise InputUnreadableError(
-            f"{path!r} has {problem}; choose files with members= or --members. It has names such "
-            f"as {', '.join(map(repr, left_out))}"
-        )
-
-
-def _is_hidden(name: str) -> bool:
-    """Whether a file or folder is hidden, or one that macOS, Windows or Office adds."""
-    return name.startswith((".", "~$")) or name in ("__MACOSX", "Thumbs.db", "desktop.ini")
-
-
-def _matches(parts: list[str], wanted: list[str]) -> bool:
-    if not wanted:
-        return not parts
-    if wanted[0] == "**":
-        return any(_matches(parts[at:], wanted[1:]) for at in range(len(parts) + 1))
-    return bool(parts) and fnmatchcase(parts[0], wanted[0]) and _matches(parts[1:], wanted[1:])
+            if not member.isdir():
+                yield member.name, archive.extractfile(member) if member.isreg() else None
 
 
 ARCHIVE_READERS: dict[str, Callable[[Any, str], Iterator[tuple[str, Any]]]] = {

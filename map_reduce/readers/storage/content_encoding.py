@@ -11,7 +11,7 @@ from itertools import chain
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.storage.streams import Stream
-from map_reduce.readers.storage.unpacking import unpack
+from map_reduce.readers.storage.unpacking import decompress
 
 PIECE_BYTES = 1 << 18
 """How much is read or decoded at a time."""
@@ -57,9 +57,9 @@ def _decode_once(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[
     if not first or not first.startswith(_MAGIC.get(encoding, b"")):
         yield from pieces  # the store's library has decoded it, or the header is wrong
     elif encoding in _MAGIC:
-        for _, stream in unpack(_PieceStream(pieces), encoding, name):
-            while piece := stream.read(PIECE_BYTES):
-                yield piece
+        stream = decompress(_PieceStream(pieces), encoding, name)
+        while piece := stream.read(PIECE_BYTES):
+            yield piece
     elif encoding == "deflate":
         has_header = first[0] & 0x0F == zlib.DEFLATED and int.from_bytes(first[:2], "big") % 31 == 0
         yield from _inflate(pieces, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)

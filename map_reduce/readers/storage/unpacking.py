@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from map_reduce.errors import InputUnreadableError, MapReduceError
-from map_reduce.readers.storage.archives import ARCHIVE_READERS, choose_members
+from map_reduce.errors import InputUnreadableError, MapReduceError, MapReduceWarning
+from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.decompressors import DECOMPRESSORS
 from map_reduce.readers.storage.streams import DeferredErrorStream, Stream
 
@@ -83,28 +83,28 @@ def detect_packing(head: bytes, path: str) -> str:
     return "tar" if head[257:262] == b"ustar" else ""
 
 
-def unpack(source: Any, packing: str, path: str, pattern: str = "") -> Iterator[tuple[str, Stream]]:
-    """Yield the texts in a packed file, each with the path of the file or of the archive's member.
-    Read each text before the next one.
-
-    Args:
-        source: the file, from its beginning. For a zip archive it must support ``seek``.
-        pattern: chooses members of an archive.
+def decompress(source: Any, packing: str, path: str) -> Stream:
+    """Return the text in a compressed file, which ``source`` reads from its beginning.
 
     Raises:
-        InputUnreadableError: the file is damaged, or a library for it is not installed. Reading a
+        InputUnreadableError: the file is damaged, or a library for it is not installed. Reading the
             text can raise it too.
     """
-    open_ = ARCHIVE_READERS.get(packing)
-    members = (
-        iter([("", DECOMPRESSORS[packing](source, path))])
-        if open_ is None
-        else choose_members(open_(source, path), pattern, path)
-    )
+    return _UnpackedStream(DECOMPRESSORS[packing](source, path), _DamageReporter(path, packing))
+
+
+def open_members(source: Any, packing: str, path: str) -> Iterator[tuple[str, Stream | None]]:
+    """Yield the name and the bytes of each member of an archive; None for those of a link. Read
+    each before the next one. Raises as :func:`decompress`.
+
+    Args:
+        source: the archive, from its beginning. For a zip archive it must support ``seek``.
+    """
+    members = ARCHIVE_READERS[packing](source, path)
     reporter = _DamageReporter(path, packing)
     while (member := reporter(lambda: next(members, None))) is not None:
         name, stream = member
-        yield f"{path}/{name}" if name else path, _UnpackedStream(stream, reporter)
+        yield name, None if stream is None else _UnpackedStream(stream, reporter)
 
 
 class _DamageReporter:
@@ -117,7 +117,7 @@ class _DamageReporter:
     def __call__(self, call: Callable[[], Any]) -> Any:
         try:
             return call()
-        except (MapReduceError, MemoryError):
+        except (MapReduceError, MapReduceWarning, MemoryError):
             raise
         except NotImplementedError as error:
             raise InputUnreadableError(
