@@ -27,7 +27,7 @@ _LINK = "links or devices, which have no content"
 _Members = Iterable[tuple[str, Stream | None]]
 
 
-class Member:
+class ArchiveMember:
     """A file in an archive, whose beginning can be looked at before it is read. If that is all of
     it, it can still be read after later members."""
 
@@ -63,7 +63,7 @@ class Member:
 
 def choose_members(
     source: Any, packing: str, path: str, format: TextFormat, pattern: str
-) -> Iterator[Member]:
+) -> Iterator[ArchiveMember]:
     """Yield the members to read, and then warn of the others. Read each before the next one.
 
     Raises:
@@ -78,7 +78,7 @@ def choose_members(
     choice.warn(repr(path), "To choose the files yourself, pass members='PATTERN' or --members")
 
 
-def _with_data(members: _Members, choice: FileChoice) -> Iterator[Member]:
+def _with_data(members: _Members, choice: FileChoice) -> Iterator[ArchiveMember]:
     for name, stream in members:
         parts = _split(name)
         if any(part in _METADATA for part in parts) or name.rpartition("/")[2].startswith("._"):
@@ -86,7 +86,7 @@ def _with_data(members: _Members, choice: FileChoice) -> Iterator[Member]:
         if stream is None:
             choice.leave_out(name, _LINK)
             continue
-        member = Member(name, stream)
+        member = ArchiveMember(name, stream)
         if not any(map(_is_hidden, parts)):
             yield member
         elif any(part in _TOOL_FOLDERS for part in parts):
@@ -99,7 +99,9 @@ def _with_data(members: _Members, choice: FileChoice) -> Iterator[Member]:
             yield member
 
 
-def _matching(members: _Members, pattern: str, path: str, choice: FileChoice) -> Iterator[Member]:
+def _matching(
+    members: _Members, pattern: str, path: str, choice: FileChoice
+) -> Iterator[ArchiveMember]:
     """As on a disk, wildcards do not match hidden names."""
     wanted = pattern.removeprefix("./").split("/")
     hidden_wanted = [*filter(_is_hidden, wanted)]
@@ -116,7 +118,7 @@ def _matching(members: _Members, pattern: str, path: str, choice: FileChoice) ->
             if stream is None:
                 choice.leave_out(name, _LINK)
             else:
-                yield Member(name, stream)
+                yield ArchiveMember(name, stream)
         elif len(others) < NAMES_SHOWN and not name.startswith("__MACOSX/"):
             others.append(name)
     if others and not has_match:
