@@ -171,20 +171,33 @@ def _find_relative_path(error: BaseException | None) -> str:
     for _ in range(_CAUSES_MAX):
         if error is None:
             break
-        if isinstance(error, OSError) and (
-            path := as_relative_path(error.filename) or as_relative_path(error.filename2)
-        ):
-            return path
+        if isinstance(error, OSError) and error.errno:  # an HTTPError has none, and an address
+            path = as_relative_path(error.filename) or as_relative_path(error.filename2)
+            if path and not _is_command(path, error):
+                return path
         error = error.__cause__ or error.__context__
     return ""
 
 
+def _is_command(name: str, error: OSError) -> bool:
+    """Whether the error is about a program that was searched for in PATH."""
+    frame = _find_raising_frame(error)
+    if frame is None or frame.f_globals.get("__name__") != "subprocess":
+        return False
+    return os.sep not in name and name != as_relative_path(frame.f_locals.get("cwd"))
+
+
 def _is_from_environ(error: KeyError) -> bool:
     """Whether ``os.environ`` has raised the error."""
+    frame = _find_raising_frame(error)
+    return frame is not None and frame.f_globals is vars(os)
+
+
+def _find_raising_frame(error: BaseException) -> types.FrameType | None:
     traceback = error.__traceback__
     while traceback is not None and traceback.tb_next is not None:
         traceback = traceback.tb_next
-    return traceback is not None and traceback.tb_frame.f_globals is vars(os)
+    return None if traceback is None else traceback.tb_frame
 
 
 PROCESS = ProcessState()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+from urllib.error import HTTPError
 
 import pytest
 
@@ -96,3 +98,16 @@ def test_an_error_about_a_relative_path_names_the_folder(project):
     wrapped.__cause__ = PermissionError(13, "Permission denied", "a.csv")
     assert ProcessState().explain(wrapped) == f"the relative path 'a.csv' starts at {project}"
     assert ProcessState().explain(PermissionError(13, "Permission denied", "/a.csv")) == ""
+
+
+def test_an_address_and_a_command_are_no_relative_paths(project):
+    def explain_run(command, **options):
+        with pytest.raises(FileNotFoundError) as raised:
+            subprocess.run([command], check=True, **options)
+        return ProcessState().explain(raised.value)
+
+    with open(os.devnull, "rb") as body:
+        assert ProcessState().explain(HTTPError("http://host/a", 404, "Not Found", {}, body)) == ""
+    assert explain_run("no-such-tool") == ""
+    assert "path './tool' starts at" in explain_run("./tool")
+    assert "path 'build' starts at" in explain_run("true", cwd="build")
