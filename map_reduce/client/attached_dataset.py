@@ -11,7 +11,7 @@ from map_reduce.client.formatting import short_id
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.kinds import AnyInput, RingInput
 from map_reduce.client.submission import SubmittedJob
-from map_reduce.errors import JobError
+from map_reduce.errors import BlockMissingError, JobError
 from map_reduce.jobs.master.specification import decode_specification
 from map_reduce.messages import JobStatus, Split, get_split_bytes
 from map_reduce.session.cluster import Session
@@ -77,7 +77,12 @@ def attach_dataset(
     if status.spec is None:  # a node of an earlier version tells only that nothing was mapped
         is_dataset = progress.phase == "done"
     else:
-        spec = decode_specification(access.blocks.get(status.spec))
+        try:
+            spec = decode_specification(access.blocks.get(status.spec))
+        except BlockMissingError:
+            if progress.phase == "done":
+                raise
+            return None  # a job that waits for lost nodes, or has failed for lack of them
         splits, pickled = spec.dataset, spec.functions.inline
         is_earlier = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
         is_dataset = splits is not None or is_earlier

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from map_reduce import Csv, Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.client import launch, submission
+from map_reduce.client.attached_dataset import attach_dataset
 from map_reduce.errors import JobError
 from map_reduce.testing import ChaosCluster
 
@@ -85,3 +87,12 @@ def test_a_dataset_of_an_earlier_release_is_refused(owner: ServerInterface) -> N
 def test_a_job_without_input_is_no_dataset(owner: ServerInterface) -> None:
     job = owner.startup([], lambda key, value: [], reducers.sum)
     assert owner.attach(job.id).result() == {}
+
+
+def test_a_job_whose_specification_is_lost_can_be_attached(owner: ServerInterface) -> None:
+    job = owner.startup([], lambda key, value: [], reducers.sum)
+    submitted, status = launch.find_submitted(owner._access, job.id)
+    lost = replace(status, spec=replace(status.spec, name="0" * len(job.id)))
+    for phase in ("waiting", "failed"):
+        unfinished = replace(lost, progress=replace(status.progress, phase=phase))
+        assert attach_dataset(owner._access, submitted, unfinished) is None
