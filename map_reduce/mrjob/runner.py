@@ -51,7 +51,7 @@ from map_reduce.mrjob.uploads import UploadedFiles
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
-from map_reduce.util.redaction import public_name, redact_argument
+from map_reduce.util.redaction import public_name, redact_address, redact_argument
 
 if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
@@ -310,10 +310,11 @@ class MRJobRunner:
             setup,
             in_place=server.runs_here,
         )
+        output = redact_address(self._output) if is_address(self._output) else self._output
         named = {
             "mapreduce.job.name": self._job_name(0, 1),
             "mapreduce.job.id": self._key,
-            "mapreduce.task.output.dir": redact_argument(self._output),
+            "mapreduce.task.output.dir": output,
             **settings,
         }
         variables = {**jobconf_to_env(named), **opts["cmdenv"]}

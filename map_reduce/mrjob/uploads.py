@@ -17,7 +17,7 @@ from map_reduce.client.inputs.file_listing import local_path
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.setup_commands import SetupCommands
 from map_reduce.readers.storage.local import is_address
-from map_reduce.util.redaction import redact_argument
+from map_reduce.util.redaction import redact_address
 
 ARCHIVE_FORMATS = {".zip": "zip", ".tar": "tar", ".tar.gz": "gztar", ".tgz": "gztar", ".jar": "zip"}
 ARCHIVE_FORMATS |= {".tar.bz2": "bztar", ".tar.xz": "xztar"}
@@ -145,7 +145,10 @@ class UploadedFiles:
         settings = {"mapreduce.job.local.dir": str(folder)}
         for kind, unpacks in ("files", False), ("archives", True):
             files = [f for f in self._files.values() if f.unpacks == unpacks and "/" not in f.name]
-            sources = (f"{redact_argument(file.path)}#{file.name}" for file in files)
+            sources = (
+                f"{redact_address(f.path) if is_address(f.path) else f.path}#{f.name}"
+                for f in files
+            )
             places = (str(folder / file.name) for file in files)
             settings[f"mapreduce.job.cache.{kind}"] = ",".join(sources)
             settings[f"mapreduce.job.cache.local.{kind}"] = ",".join(places)

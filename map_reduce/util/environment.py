@@ -95,7 +95,7 @@ def known_secrets() -> Secrets:
     """Return the secrets that this process knows: those in its environment, now or at its start,
     and those that came with a job. The present values come first."""
     # Each bad record asks, and the public mapping would decode all variables each time.
-    encoded = tuple(vars(os.environ).get("_data", os.environ).items())
+    encoded = tuple(getattr(os.environ, "_data", os.environ).items())
     return (*_select_secrets(encoded), *_received)
 
 
@@ -111,10 +111,10 @@ def _select_secrets(encoded: tuple[tuple[bytes, bytes], ...]) -> Secrets:
 
 
 def _is_secret_value(value: str) -> bool:
-    """Whether a value is a secret itself, and not the path to one, and can be told from data."""
+    """Whether a value can be told from data, and is not the file or variable that has a secret."""
     is_plain = value.isalpha() or value.isdigit()
     is_long = len(value) >= (SECRET_WORD_LENGTH_MIN if is_plain else SECRET_LENGTH_MIN)
-    return is_long and not os.path.exists(value)
+    return is_long and value not in os.environ and not os.path.exists(value)
 
 
 def receive_secrets(secrets: Secrets) -> None:

@@ -28,7 +28,8 @@ import msgspec
 from map_reduce.errors import ConfigError
 from map_reduce.util.environment import SECRET_LENGTH_MIN, Secrets, known_secrets
 
-MARK = b"\xc1map-reduce: concealed\n"
+MARK = b"\xc1concealed\n"
+"""A plain word, so that no secret is a part of it: :func:`mask` would overwrite that."""
 
 BLANK = b" "
 """What :func:`conceal` leaves. ``redaction.py`` would take other characters for a secret."""

@@ -12,6 +12,8 @@ from map_reduce import Cache, Options, ServerInterface, reducers
 from map_reduce.client.history.records import find_script_record
 from map_reduce.client.history.replay import load_stored_functions, replay_call
 from map_reduce.errors import JobError, MapError
+from map_reduce.mrjob import MRJob
+from map_reduce.mrjob.compat import jobconf_from_env
 from map_reduce.testing import ChaosCluster
 from map_reduce.util.user_warnings import warn
 
@@ -109,6 +111,26 @@ def test_replay_takes_the_key_from_the_environment(
     monkeypatch.delenv(NAME)
     with pytest.raises(JobError, match=f"Set {NAME}"):
         load_stored_functions(job.id)
+
+
+class Places(MRJob):
+    def mapper(self, _: None, line: str) -> Iterator[tuple[str, str]]:
+        for name in ("mapreduce.task.output.dir", "mapreduce.job.cache.files"):
+            yield name, jobconf_from_env(name)
+
+
+@pytest.mark.long
+def test_the_paths_that_an_mrjob_program_gets_stay_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COOKIE_DOMAIN", "example.com")
+    (path := tmp_path / "example.com.txt").write_text("a\n")
+    output = tmp_path / "example.com"
+    job = Places([str(path), "--files", str(path), "--output-dir", str(output)])
+    with job.make_runner() as runner:
+        runner.run()
+        places = {place for _, place in job.parse_output(runner.cat_output())}
+    assert places == {str(output), f"{path}#{path.name}"}
 
 
 @pytest.mark.long

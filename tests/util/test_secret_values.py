@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 import pickle
 from pathlib import Path
 from urllib.parse import urlencode
@@ -13,7 +14,7 @@ from map_reduce.errors import ConfigError, shown
 from map_reduce.util import secret_values
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.redaction import public_name, redact, redact_arguments
-from map_reduce.util.secret_values import conceal, conceal_file, reveal
+from map_reduce.util.secret_values import conceal, conceal_file, mask, reveal
 
 NAME, KEY = "SHOP_API_KEY", "sk-0a1b2c3d/4e5f+6a7b8c9d0e1f"
 
@@ -83,3 +84,17 @@ def test_words_numbers_and_paths_are_no_secrets(
 ) -> None:
     monkeypatch.setenv(NAME, value)
     assert redact(f"at {value}") == f"at {value}"
+
+
+@pytest.mark.parametrize("value", [NAME, "map-reduce"])
+def test_concealed_data_outlasts_the_masking_of_an_everyday_value(
+    value: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SECRET_NAME", value)
+    assert reveal(mask(conceal(KEY.encode(), known_secrets()))) == KEY.encode()
+
+
+def test_a_script_can_replace_the_environment_by_a_dict(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", dict(os.environ))
+        assert redact(KEY) == "…"
