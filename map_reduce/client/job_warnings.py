@@ -51,9 +51,9 @@ def _describe_most_frequent(tally: Tally) -> str:
     kind, count = tally.errors[0] if tally.errors else ("", 0)  # earlier releases stored none
     examples = [bad for bad in tally.skipped if (bad.kind or kind) == kind]
     times = "once" if count == 1 else f"{count:,} times"
-    opening = f"The most frequent error is {kind} ({times})" if kind else "There are errors"
+    opening = "The most frequent error is" + (f" {kind} ({times})," if kind else "")
     if not examples:
-        return opening
+        return opening.rstrip(",") if kind else "Their errors are not known"
     ((error, _),) = Counter(bad.error for bad in examples).most_common(1)
     where = next(bad.where for bad in examples if bad.error == error)
-    return f"{opening}, as at {shortened(f'{where}: {error}', EXAMPLE_CHARACTERS_MAX).rstrip('.')}"
+    return f"{opening} as at {shortened(f'{where}: {error}', EXAMPLE_CHARACTERS_MAX).rstrip('.')}"
