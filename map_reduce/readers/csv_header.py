@@ -21,10 +21,11 @@ from map_reduce.readers.csv_dialect import (
 )
 from map_reduce.readers.csv_quotes import swallows_rows, with_doubled_quotes
 from map_reduce.readers.csv_separator import QUOTED_TO_END, SEPARATORS, detect_separator, with_space
-from map_reduce.readers.csv_title import count_title_lines
+from map_reduce.readers.csv_title import Title, find_title
 from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.lines import Lines, PieceAt, decode_leniently
+from map_reduce.util.user_warnings import warn
 
 HEADER_LINES_MAX = 100
 
@@ -125,9 +126,10 @@ def detect_header(
     sample, title_lines = sample_lines(), 0
     if rows.guesses_title:
         with long_fields():
-            above = count_title_lines(sample, separator, rows.quoted)
-        if above:
-            line = next(islice(remaining, above - 1, None))
+            title = find_title(sample, separator, rows.quoted)
+        _warn_of_doubt(title, sample, path, len(line_sizes) - 1)
+        if title.lines:
+            line = next(islice(remaining, title.lines - 1, None))
             sample, title_lines = sample_lines(), len(line_sizes) - 1
     number = len(line_sizes) - 1
     where = f"line {number + 1} of {path!r}"
@@ -163,6 +165,23 @@ def detect_header(
         header=() if header == columns else header,
     )
     return msgspec.structs.replace(format, rows=detected), start + size_bytes, lines
+
+
+def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -> None:
+    """Warn if two rows can name the columns. ``sample`` begins with line ``first`` of the file."""
+    if title.other_lines is None:
+        return
+    used, other = (
+        f"line {first + lines + 1} ({shortened(sample[lines].strip())!r})"
+        for lines in (title.lines, title.other_lines)
+    )
+    left_out = ", and the lines above it are left out as a title" if title.lines else ""
+    warn(
+        f"the names of the columns in {path!r} are taken from {used}{left_out}. To confirm that, "
+        f"pass Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
+        f"{other} has the names, pass skip_lines={first + title.other_lines}",
+        subject="title or names",
+    )
 
 
 def _is_findable_as_byte(sign: str, format: TextFormat) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import csv
 import re
-import warnings
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ from typing import NamedTuple
 from map_reduce.errors import InputUnreadableError, shortened
 from map_reduce.messages.splits import Rows
 from map_reduce.readers.csv_dialect import csv_reader
+from map_reduce.util.user_warnings import warn
 
 SEPARATORS = ",;\t|"
 
@@ -89,17 +89,14 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
     if (
         usual is None
         or usual not in (best, rival)
-        or (len(usual.first_row) == 1 and len(rows.columns) > 1)
+        or (len(usual.first_row) == 1 and (len(rows.columns) > 1 or other.fit >= FIT_SHARE_MIN))
         or (other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows))
     ):
         raise InputUnreadableError(f"{problem}; pass the right one, {advice}")
-    try:
-        warnings.warn(
-            f"{problem}. {usual.sign!r} is used; to confirm or change that, pass one, {advice}",
-            stacklevel=1,
-        )
-    except UserWarning as warning:  # the user's filter turns warnings into errors
-        raise InputUnreadableError(str(warning)) from None
+    warn(
+        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass one, {advice}",
+        subject="two separators",
+    )
     return usual.sign
 
 

@@ -1,27 +1,46 @@
 """Finds the row of names in CSV that begins with a title or with comments.
 
-A line is taken for a title only if it cannot well be the names of the table below it, and if a
-later row can. In all other cases the first row names the columns.
+The first row names the columns, unless all of this holds:
+
+- A later row can name them: it has words that do not occur again in their columns.
+- The rows above it do not form a table of their own. So data is not taken for a title.
+- Each of these rows is too short to name the columns. Or it is a remark that is set off from a
+  table with names above figures.
 """
 
 from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 from map_reduce.readers.csv_dialect import csv_reader
 from map_reduce.readers.csv_separator import FIT_SHARE_MIN, SEPARATORS
+from map_reduce.util.written_numbers import UNKNOWN_VALUE
 
 TITLE_ROWS_MAX = 100
 
 ROWS_COMPARED = 20
 
-_FIGURE = re.compile(r"\W{0,3}\d[-+\d.,:/'\sTZeE]*\W{0,2}")
-_YEAR = re.compile(r"(19|20)\d\d")
+HEADING_LINES_MAX = 3
+"""More lines of plain text in a row can be a table of one column."""
+
+_FIGURE = re.compile(r"(?!(19|20)\d\d$)\W{0,3}\d[-+\d.,:/'\sTZeE]*\W{0,2}")
+"""A number, date or time. A year is none, because it can name a column."""
+
+_YEAR = re.compile(r"\b(19|20)\d\d\b")
+
+_LABEL = re.compile(r"[^\W\d][^:=]*(:$|: |=)")
+
+
+class Title(NamedTuple):
+    """The number of lines above the names, and another number if that is possible too."""
+
+    lines: int = 0
+    other_lines: int | None = None
 
 
 class _Row(NamedTuple):
@@ -41,15 +60,28 @@ class _Row(NamedTuple):
         """Whether a space follows each separator, as in a sentence."""
         return len(self.cells) > 1 and all(cell.startswith(" ") for cell in self.cells[1:])
 
+    @property
+    def is_phrase(self) -> bool:
+        return " " in self.cells[0].strip()
 
-def count_title_lines(sample: Sequence[str], separator: str, quoted: bool) -> int:
+    @property
+    def is_label(self) -> bool:
+        """Whether it is like ``Date: today``."""
+        return _LABEL.match(self.cells[0]) is not None
+
+    @property
+    def has_figure(self) -> bool:
+        return any(_FIGURE.fullmatch(cell.strip()) for cell in self.cells)
+
+
+def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     """Return how many of these lines stand above the names. ``separator`` is "" if unknown."""
     tables = [_parse(sample, sign, quoted) for sign in ([separator] if separator else SEPARATORS)]
-    # If a separator divides all lines alike, it is the one, and no other can make a title.
-    regular = [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]
-    if regular:
-        return min(map(_find_names, regular))
-    return min(filter(None, map(_find_names, tables)), default=0)
+    # If a separator divides the lines alike, it is the one, and no other can make a title.
+    if regular := [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]:
+        return min(map(_find_names, regular), key=lambda title: title.lines)
+    titles = [title for title in map(_find_names, tables) if title.lines]
+    return min(titles, key=lambda title: title.lines, default=Title())
 
 
 def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
@@ -67,54 +99,115 @@ def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
     return rows
 
 
+def _most(answers: Iterable[bool]) -> bool:
+    listed = [*answers]
+    return 2 * sum(listed) > len(listed)
+
+
 def _is_regular(rows: list[_Row]) -> bool:
-    return bool(rows) and all(row.width == rows[0].width > 1 for row in rows)
+    """Whether the rows are as wide as the first one. Unless that is a remark, most are enough."""
+    if not rows or rows[0].width < 2:
+        return False
+    is_remark = rows[0].is_comment or (rows[0].is_prose and not rows[-1].is_prose)
+    return (all if is_remark else _most)(row.width == rows[0].width for row in rows)
 
 
-def _find_names(rows: list[_Row]) -> int:
-    """Return the line of the first row that can name the columns below a title, or 0."""
+def _find_names(rows: list[_Row]) -> Title:
+    title = Title()
     for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
-        below = rows[index + 1 : index + 1 + ROWS_COMPARED]
-        if not _can_name(names, below):
+        above, below = rows[:index], rows[index + 1 : index + 1 + ROWS_COMPARED]
+        is_apart = names.follows_gap and not all(row.follows_gap for row in below)
+        if not _can_name(names, below) or _has_table(above, names, is_apart):
             continue
-        stands_out = _stands_out(names, below)
-        if all(_is_title(row, names, stands_out) for row in rows[:index]):
-            return names.line
-    return 0
+        found = _judge(above, names, below, is_apart)
+        if found.lines:
+            title = found
+        elif found.other_lines:
+            return Title(title.lines, found.other_lines)
+        if not (names.is_comment or names.is_prose) or below[0].is_prose:
+            break  # only a remark can be one more line of the title
+    return title
 
 
 def _can_name(names: _Row, below: list[_Row]) -> bool:
     cells = [cell.strip() for cell in names.cells]
-    if len(cells) < 2 or not below or not all(cells[1:]) or below[0].is_comment:
-        return False
-    if any(_FIGURE.fullmatch(cell) and not _YEAR.fullmatch(cell) for cell in cells):
+    if len(cells) < 2 or not below or not all(cells[1:]) or below[0].is_comment or names.has_figure:
         return False
     fitting = [row.width > 1 and len(row.cells) <= len(cells) for row in below]
     is_complete = any(row.width >= len(cells) for row in below)
     return is_complete and fitting[0] and sum(fitting) >= FIT_SHARE_MIN * (len(below) - 1)
 
 
-def _stands_out(names: _Row, below: list[_Row]) -> bool:
-    """Whether the row has a word above a column of figures."""
-    for index, name in enumerate(names.cells):
-        cells = [cell for row in below for cell in row.cells[index : index + 1] if cell.strip()]
-        figures = sum(_FIGURE.fullmatch(cell) is not None for cell in cells)
-        if name.strip() and not _FIGURE.fullmatch(name) and 2 * figures > len(cells):
+def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
+    """Whether some of the rows above the names can be a table, such as one that gained a column."""
+    rows = (
+        row
+        for row in above
+        if not (row.is_comment or row.is_label or (row.is_prose and not names.is_prose))
+    )
+    for cells, group in groupby(rows, key=lambda row: len(row.cells)):
+        run = [*group]
+        words = sum(not row.is_phrase for row in run)
+        if cells > 1:  # settings such as "Account,123" have no row of names
+            is_table = len(run) > 1 and not (is_apart and run[0].has_figure)
+        elif is_apart:
+            is_table = words > HEADING_LINES_MAX
+        else:
+            is_table = words > 1 or len(run) > HEADING_LINES_MAX
+        if is_table:
             return True
     return False
 
 
-def _is_title(row: _Row, names: _Row, stands_out: bool) -> bool:
-    if len(row.cells) == 1:  # it can also name the only column, whose cells have commas
-        is_phrase = " " in row.cells[0].strip() and not names.is_prose
-        return stands_out or row.is_comment or names.follows_gap or is_phrase
-    is_remark = row.cells[0].startswith("# ") or (row.is_prose and not names.is_prose)
-    if len(row.cells) < len(names.cells):
-        is_set_off = names.follows_gap and bool(names.cells[0].strip())
-        return stands_out or row.is_comment or is_set_off or is_remark
-    is_label = row.cells[0].endswith(":") or any(
-        _FIGURE.fullmatch(cell) and not _YEAR.fullmatch(cell) for cell in row.cells
+def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
+    """Return the title if the rows above ``names`` are one, and whether that is in doubt."""
+    stands_out = _stands_out(names, below)
+    rivals = [
+        row
+        for row in above
+        if len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below)
+    ]
+    unmarked = [row for row in above if not (row.is_comment or row.is_label)]
+    if not rivals and (is_apart or not unmarked) and names.cells[0].strip():
+        return Title(names.line)
+    if _is_repeated(names, below):
+        return Title()
+    for row in above:
+        is_prose = row.is_prose and not names.is_prose
+        if row in rivals:  # it can name the columns as well
+            is_remark = is_prose or (is_apart and (row.is_label or row.has_figure))
+            is_set_off = is_apart or row.is_comment or any(map(_YEAR.search, row.cells))
+            if not (is_remark and is_set_off and stands_out):
+                is_doubtful = (is_remark or row.is_comment) and (is_apart or stands_out)
+                return Title(0, names.line if is_doubtful else None)
+        elif row in unmarked and not is_prose:
+            if len(row.cells) == 1:  # it can name the only column, whose cells have commas
+                is_title = stands_out or is_apart or (row.is_phrase and not names.is_prose)
+            else:  # it can be a row of names that lacks some
+                is_title = stands_out and (is_apart or row.has_figure or not all(row.cells))
+            if not is_title:
+                return Title()
+    is_sure = not rivals and (is_apart or not unmarked or (stands_out and len(unmarked) == 1))
+    return Title(names.line, None if is_sure else 0)
+
+
+def _stands_out(names: _Row, below: list[_Row]) -> bool:
+    """Whether the row has a word above a column of figures, other than one for a missing value."""
+    for index, name in enumerate(names.cells):
+        cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
+        is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))
+        if is_word and _most(
+            bool(_FIGURE.fullmatch(cell) or _YEAR.fullmatch(cell)) for cell in cells if cell
+        ):
+            return True
+    return False
+
+
+def _is_repeated(names: _Row, below: list[_Row]) -> bool:
+    """Whether a name is also a value in its column. Rows that repeat all names are no data."""
+    return any(
+        name == cell != ""
+        for row in below
+        if row.cells != names.cells
+        for name, cell in zip(names.cells, row.cells, strict=False)
     )
-    if names.follows_gap and is_remark and not row.is_comment:
-        return True
-    return stands_out and (is_remark or (is_label and names.follows_gap))

@@ -27,6 +27,7 @@ from map_reduce.readers.json_array import (
 )
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.table_kinds import has_object_lines
 
 LOOK_AHEAD_CHARACTERS = 1 << 20
 """An object that is longer than this is not expected to be the first of many."""
@@ -296,15 +297,18 @@ class _JsonText:
 
 
 def has_values_without_lines(beginning: str) -> bool:
-    """Whether a text begins with an object over several lines, or with several on one line."""
+    """Whether a text begins with an object over several lines, or with several on one line, and is
+    not JSON lines whose first one is damaged."""
     text = beginning.lstrip(" \t\r\n\ufeff\x1e")
     if not text.startswith("{"):
         return False
+    is_indented = re.match(r"\{\s*\n\s*\"", text) is not None
     try:
         _, end = _decode(text)
     except json.JSONDecodeError as error:  # it can be longer than the beginning
         is_cut = error.msg.startswith("Unterminated") or error.pos + CUT_OFF_CHARACTERS > len(text)
-        return is_cut and re.match(r"\{\s*\n\s*\"", text) is not None
+        return is_cut and is_indented
     except (RecursionError, ValueError):
         return False
-    return "\n" in text[:end] or text[end:].lstrip(" \t").startswith("{")
+    is_odd = "\n" in text[:end] or text[end:].lstrip(" \t").startswith("{")
+    return is_odd and (is_indented or not has_object_lines(text))

@@ -23,7 +23,10 @@ zeros that a log has after a crash, or if it was emptied while a program wrote t
 _BLANK_CHARACTERS = " \t\r\n\x1a" + _IGNORED_PREFIXES
 """A line with only these is empty. Windows' copy command writes 0x1A after joined files."""
 
-_ONE_PER_LINE_ADVICE = "If it has several values, put each on a line, for example with jq -c . FILE"
+_ONE_PER_LINE_ADVICE = (
+    "If it has several values, put each on a line, for example with jq -c . FILE; JsonArray(…) "
+    "reads objects without line ends between them"
+)
 
 _decode = msgspec.json.Decoder().decode
 

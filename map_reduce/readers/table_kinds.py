@@ -24,6 +24,8 @@ _FORMATS = {
     **dict.fromkeys(("parquet", "pq", "arrow", "feather"), "parquet"),
 }
 
+LINES_COMPARED = 50
+
 _ENDING = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
 
 
@@ -51,6 +53,8 @@ def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> 
     named = format_of_name(path)
     if named == "csv" or (named == "jsonl" and not re.match(r"\[\s*\{", beginning)):
         return named
+    if has_object_lines(beginning):
+        return "jsonl"
     if re.match(r'\[\s*([\[\]{]|$)|\[\s*"', beginning):
         return "json"
     if re.match(r'\{\s*["}]', beginning):
@@ -59,6 +63,24 @@ def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> 
         return "jsonl"  # whose first line is damaged
     has_names = not columns or any(name.casefold() in beginning.casefold() for name in columns)
     return "csv" if has_names else "lines"
+
+
+def has_object_lines(beginning: str) -> bool:
+    """Whether most lines after the first hold one JSON object each.
+
+    Such a text is JSON lines, whatever its first line is. Within one larger value, commas would
+    stand between these objects.
+    """
+    lines = re.split("[\r\n]+", beginning, maxsplit=LINES_COMPARED)[1:LINES_COMPARED]
+    others = [line for line in lines if line.strip()]
+    return 2 * sum(map(_is_object, others)) > len(others)
+
+
+def _is_object(line: str) -> bool:
+    try:
+        return line.lstrip().startswith("{") and isinstance(json.loads(line), dict)
+    except (ValueError, RecursionError):
+        return False
 
 
 def _begins_with_row(text: str, columns: Collection[str]) -> bool:

@@ -68,5 +68,8 @@ def _is_windows_text(sample: bytes) -> bool:
     try:
         sample.decode()
     except UnicodeDecodeError:
-        return not (_UTF_8.search(sample) or _NOT_WESTERN.search(sample))
+        if _UTF_8.search(sample) or _NOT_WESTERN.search(sample):
+            return False
+        lines = [line for line in sample.splitlines() if not line.isascii()]
+        return 2 * sum("\ufffd" in line.decode(errors="replace") for line in lines) > len(lines)
     return False

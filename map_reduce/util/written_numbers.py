@@ -22,6 +22,9 @@ UNKNOWN, EITHER = "", "either"
 NULL_TEXTS = frozenset(("", "NULL", "null", "\\N", "NA"))
 """What spreadsheets, databases and R write for a missing value."""
 
+UNKNOWN_VALUE = r"(?i)[-.?*\s]*|\\N|#?n\W?an?\W?|null|none|missing|unknown"
+"""A pattern for what people write in place of a number that they do not have."""
+
 MARK_NAMES = {".": "decimal points", ",": "decimal commas"}
 
 _CURRENCY_WORDS = "EUR|USD|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK|kr|zł|Kč"

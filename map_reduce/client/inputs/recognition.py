@@ -7,12 +7,14 @@ the files are cut, and the cache tells results for different answers apart.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from map_reduce.client.inputs.decimal_marks import ColumnSample, choose_mark, count_signs
 from map_reduce.client.inputs.file_splits import TextBlock, to_blocks
 from map_reduce.client.inputs.growing_files import snapshot_file
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
@@ -26,7 +28,7 @@ from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
 from map_reduce.readers.storage.local import open_file
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
-from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN
 
 FILES_MAX = 24
 """Of more files, this many are looked at, from the first to the last."""
@@ -75,7 +77,7 @@ def recognise(
         if fields is None:
             findings["names that other files spell differently (header=, --header)"] = differing
     if fields is not None and needs_mark:
-        mark = _find_given_mark(sources) or _choose_mark(samples, fields, findings)
+        mark = _find_given_mark(sources) or _choose_mark(samples, [fields], findings)
         mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
     _tell(access, findings)
@@ -89,9 +91,9 @@ def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields])
         return UNKNOWN
     samples = [*_sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
-    marks = {_choose_mark(samples, fields, findings) for fields in columns} - {UNKNOWN}
+    mark = _choose_mark(samples, columns, findings)
     access.untold_findings |= findings
-    return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+    return mark
 
 
 def _describe(
@@ -152,10 +154,13 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
     if whole and places and not (is_converted or path in files.stored) and after < whole.end:
         starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
         with open_file(path) as file:
-            for start in sorted({max(after - 4, start, 0) // 4 * 4 for start in starts}):
+            for place in starts:  # they do not overlap, so that no cell counts twice
+                start = max(after - 4, place, 0) // 4 * 4
                 data = file.read_at(start, min(PLACE_BYTES + 4, whole.end - start))
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
-                pieces.append(replace(first, data=data[ends.first(data) : end]))
+                skipped = after - start if start <= after else ends.first(data)
+                pieces.append(replace(first, data=data[skipped:end]))
+                after = max(after, start + end)
     records = [record for piece in pieces for record in _read_records(piece)]
     yield _FileSample(first.path, first.format, records, findings)
 
@@ -211,59 +216,35 @@ def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
     return any(text.format.rows.separator.startswith(";") for text in texts)
 
 
-def _choose_mark(samples: list[_FileSample], fields: Fields, findings: dict[str, str]) -> str:
+def _choose_mark(
+    samples: list[_FileSample], columns: Sequence[Fields], findings: dict[str, str]
+) -> str:
     """Return the decimal mark for all files, and add to ``findings`` what is worth telling."""
-    marks = set()
-    is_open = False
-    for sample in samples:
-        texts = {cell for cell in fields.find_values(sample.records) if type(cell) is str}
-        shown, doubtful = _find_marks(texts)
-        separator = sample.format.rows.separator or fields.separator or ""
-        likes_commas = separator.startswith(";")  # it is the separator where commas are decimal
-        if not shown and doubtful:
-            shown = _find_marks(_list_cells(sample.records))[0]
-            if len(shown) != 1 or ("," in shown and not likes_commas):
-                is_plain = not likes_commas and all(map(_is_plain, doubtful))
-                shown = {"." if is_plain else EITHER}
-        is_open = is_open or (likes_commas and not shown)
-        marks |= shown
-        if shown == {","} or (shown == {"."} and _is_point_notable(texts, doubtful)):
-            text = f"{MARK_NAMES[min(shown)]} in {fields.value!r} (decimal=, --decimal)"
-            findings.setdefault(text, sample.name)
-        elif shown >= MARK_NAMES.keys():
-            text = f"decimal points and commas in {fields.value!r} (decimal=, --decimal)"
-            findings.setdefault(text, sample.name)
-    if len(marks) > 1 or (is_open and "," not in marks):
-        return EITHER
-    return marks.pop() if marks else UNKNOWN
+    places = [(sample, fields) for sample in samples for fields in columns]
+    sampled = [_sample_column(sample, fields) for sample, fields in places]
+    mark = choose_mark(sampled)
+    for (sample, fields), column in zip(places, sampled, strict=True):
+        if marks := _describe_mark(mark, column):
+            findings.setdefault(f"{marks} in {fields.value!r} (decimal=, --decimal)", sample.name)
+    return mark
 
 
-def _find_marks(texts: set[str]) -> tuple[set[str], set[str]]:
-    """Return the marks that some texts show, and the texts whose value depends on the mark."""
-    shown, doubtful = set(), set()
-    for text in texts:
-        if "." not in text and "," not in text:
-            continue
-        if "." in text[-3:] and _is_plain(text):  # most numbers, so they are told quickly
-            shown.add(".")
-        elif len(values := read_both_ways(text)) == 1:
-            shown.update(values)
-        elif values:
-            doubtful.add(text)
-    return shown, doubtful
-
-
-def _list_cells(records: list[Any]) -> set[str]:
-    rows = (record.values() if isinstance(record, dict) else record for record in records)
+def _sample_column(sample: _FileSample, fields: Fields) -> ColumnSample:
+    texts = Counter(cell for cell in fields.find_values(sample.records) if type(cell) is str)
+    rows = (record.values() if isinstance(record, dict) else record for record in sample.records)
     tables = (row for row in rows if hasattr(row, "__iter__") and not isinstance(row, str))
-    return {cell for row in tables for cell in row if type(cell) is str}
+    cells = Counter(cell for row in tables for cell in row if type(cell) is str)
+    separator = sample.format.rows.separator or fields.separator or ""
+    return ColumnSample(texts, cells - texts, separator.startswith(";"))
 
 
-def _is_plain(text: str) -> bool:
-    return text.strip().lstrip("+-").replace(".", "", 1).isdecimal()
-
-
-def _is_point_notable(texts: set[str], doubtful: set[str]) -> bool:
-    """Whether commas are taken for thousands, or no number shows that points are decimal."""
-    with_signs = {text for text in texts if "." in text or "," in text}
-    return with_signs == doubtful or any("," in text for text in with_signs)
+def _describe_mark(mark: str, column: ColumnSample) -> str:
+    """Name the marks with which a column is read; "" if it plainly has decimal points, or none."""
+    signs = count_signs(column.texts)
+    if mark == EITHER:
+        both = "decimal points and commas" if signs.points else MARK_NAMES[","]
+        return both if signs.commas else ""
+    if mark == ",":
+        return MARK_NAMES[","] if signs.commas or signs.doubtful else ""
+    has_commas = any("," in text for text in column.texts)
+    return MARK_NAMES["."] if (has_commas if signs.points else signs.doubtful) else ""

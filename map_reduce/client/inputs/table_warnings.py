@@ -24,6 +24,7 @@ from map_reduce.messages import FileText
 from map_reduce.readers import line_endings
 from map_reduce.readers.storage import local
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import UNKNOWN_VALUE
 
 FILES_MAX = 3
 INSPECTED_BYTES = 1 << 14
@@ -36,7 +37,7 @@ _is_number = partial(re.fullmatch, r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?")
 _is_figure = partial(re.fullmatch, r"[-+]?\d[-+\d.,:/ TZ]*")
 _is_year = partial(re.fullmatch, r"(19|20)\d\d")
 _is_unit = partial(re.fullmatch, r"(?!\W*\d).{1,20}")
-_is_unknown = partial(re.fullmatch, r"(?i)[-.?*\s]*|n\W?an?\W?|null|none|missing|unknown")
+_is_unknown = partial(re.fullmatch, UNKNOWN_VALUE)
 _is_total = partial(
     re.fullmatch,
     r"(?i)(grand |sub-?)?totals?|total g[eé]n[eé]ral|sum|summe|gesamt(summe)?|somme|suma|totale"

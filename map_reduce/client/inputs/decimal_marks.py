@@ -1,0 +1,141 @@
+"""Chooses the decimal mark of a column from a sample of its cells.
+
+``7,5`` and ``1,200.5`` *show* their mark. ``1.200`` and ``1,200`` are *doubtful*: the mark changes
+them by a factor of 1,000. So a few stray cells never decide about them. If the sample leaves two
+readings, the mark is ``EITHER``, with which a doubtful number is an error that names ``decimal=``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import EITHER, UNKNOWN, read_both_ways
+
+STRAY_SHARE_MAX = 0.1
+
+_LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d")
+"""Texts such as ``1,2``, which can be two whole numbers as well."""
+
+
+class ColumnSample(NamedTuple):
+    """How often each text occurs in a column of one file, and in the file's other columns."""
+
+    texts: Counter[str]
+    others: Counter[str]
+    has_semicolons: bool
+    """Semicolons separate the columns where commas are decimal."""
+
+
+class Signs(NamedTuple):
+    """How many cells show each mark, and how many are doubtful."""
+
+    points: int
+    commas: int
+    doubtful_points: int
+    doubtful_commas: int
+    plain: int
+    """Those of ``doubtful_points`` that Python reads."""
+
+    @property
+    def doubtful(self) -> int:
+        return self.doubtful_points + self.doubtful_commas
+
+
+def count_signs(texts: Counter[str]) -> Signs:
+    """Return what these cells say about their decimal mark."""
+    shown: Counter[str] = Counter()
+    doubtful: Counter[str] = Counter()
+    plain = 0
+    for text, count in texts.items():
+        if "." not in text and "," not in text:
+            continue
+        is_plain = text.strip().lstrip("+-").replace(".", "", 1).isdecimal()
+        if is_plain and "." in text[-3:]:  # most numbers, so they are told quickly
+            shown["."] += count
+        elif len(values := read_both_ways(text)) == 1:
+            shown[min(values)] += count
+        elif values:
+            doubtful["." if "." in text else ","] += count
+            plain += count * is_plain
+    return Signs(shown["."], shown[","], doubtful["."], doubtful[","], plain)
+
+
+def choose_mark(columns: Sequence[ColumnSample]) -> str:
+    """Return one mark for all these columns, as ``util/written_numbers.py`` defines it."""
+    marks = set()
+    for has_semicolons in {column.has_semicolons for column in columns}:
+        alike = [column for column in columns if column.has_semicolons == has_semicolons]
+        joined = ColumnSample(Counter(), Counter(), has_semicolons)
+        for column in alike:
+            joined.texts.update(column.texts)
+            joined.others.update(column.others)
+        marks.add(mark := _choose_for_column(joined))
+        for column in alike if len(alike) > 1 else ():  # no file is forced to follow the others
+            signs = count_signs(column.texts)
+            if signs.doubtful and not (signs.commas if mark == "," else signs.points):
+                marks.add(_choose_for_column(column))
+    known = {mark for mark in marks if mark is not None}
+    if known == {".", UNKNOWN}:
+        return "."
+    return EITHER if len(known) > 1 else next(iter(known), UNKNOWN)
+
+
+def _is_stray(cells: int, others: int) -> bool:
+    """Whether these cells are too few to count against the others."""
+    return cells < others and (cells <= 1 or cells < STRAY_SHARE_MAX * others)
+
+
+def _choose_for_column(column: ColumnSample) -> str | None:
+    """Return the mark, or None if nothing speaks for or against one."""
+    signs = count_signs(column.texts)
+    points, commas, plain = signs.points, signs.commas, signs.plain
+    if not signs.doubtful:
+        if points and not commas:
+            return "."
+        if commas > 1 and not points:
+            return ","
+        return EITHER if commas or column.has_semicolons else None
+    has_few_commas = _is_stray(commas, points + plain)
+    if points and has_few_commas and not _is_stray(points, signs.doubtful_commas):
+        return "."
+    unread = commas + signs.doubtful - plain
+    if plain and not column.has_semicolons and (unread <= 1 or _is_stray(unread, points + plain)):
+        return UNKNOWN
+    if (
+        commas >= min(2, signs.doubtful)
+        and _is_stray(points, commas)
+        and not _is_stray(commas, signs.doubtful_points)
+        and (column.has_semicolons or commas >= plain)
+    ):
+        return _use_commas(commas, signs)
+    return _choose_by_others(column, signs)
+
+
+def _choose_by_others(column: ColumnSample, own: Signs) -> str:
+    """Return the mark that the other columns show, if the column itself does not contradict it."""
+    needed = min(2, own.doubtful)
+    texts = column.others
+    if own.plain:
+        texts = Counter({text: n for text, n in texts.items() if not _LIST.fullmatch(text.strip())})
+    others = count_signs(texts)
+    if others.points >= needed and _is_stray(others.commas, others.points) and own.commas <= 1:
+        return "."
+    has_commas = others.commas >= needed and _is_stray(others.points, others.commas)
+    if has_commas and column.has_semicolons and not own.points:
+        return _use_commas(others.commas, own)
+    return EITHER
+
+
+def _use_commas(evidence: int, own: Signs) -> str:
+    if evidence == 1 and own.plain:
+        warn(
+            "a number such as 1.200 is read with a thousands separator, although only one other "
+            "cell has a decimal comma. To confirm or change that, pass decimal=',' or decimal='.', "
+            "or --decimal",
+            subject="one decimal comma",
+        )
+    return ","
