@@ -34,6 +34,7 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.split_reader import files_in_split, lines_before, read_text_streams
 from map_reduce.util.native import compiled, count_line_ends, lines_of
+from map_reduce.util.user_warnings import warn
 
 SCAN_FACTOR = 4
 """Text is scanned for cells in pieces that are this many times larger: it becomes no objects."""
@@ -370,6 +371,12 @@ def _read_files(
                     break  # the attempt will fail, and another one will try the file
                 if split.text_start and not has_started:
                     break  # it is in an earlier part, which reports it
+                if has_started:
+                    warn(
+                        f"the rest of {path!r} is left out, and counts as one bad record however "
+                        f"many it has: {error}",
+                        subject="the rest of a file",
+                    )
                 positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
                 read = bytes_before + split.end - split.start
                 unit = get_record_kind(split.format).unit or "line"

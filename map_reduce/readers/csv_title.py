@@ -70,6 +70,10 @@ class _Row(NamedTuple):
         return _LABEL.match(self.cells[0]) is not None
 
     @property
+    def has_year(self) -> bool:
+        return any(map(_YEAR.search, self.cells))
+
+    @property
     def has_figure(self) -> bool:
         return any(_FIGURE.fullmatch(cell.strip()) for cell in self.cells)
 
@@ -105,11 +109,15 @@ def _most(answers: Iterable[bool]) -> bool:
 
 
 def _is_regular(rows: list[_Row]) -> bool:
-    """Whether the rows are as wide as the first one. Unless that is a remark, most are enough."""
+    """Whether the rows are as wide as the first one. Most are enough, unless the first is a remark
+    or another one looks like names between other separators."""
     if not rows or rows[0].width < 2:
         return False
     is_remark = rows[0].is_comment or (rows[0].is_prose and not rows[-1].is_prose)
-    return (all if is_remark else _most)(row.width == rows[0].width for row in rows)
+    has_other_names = any(row.width == 1 and re.search("[;\t|]", row.cells[0]) for row in rows)
+    return (all if is_remark or has_other_names else _most)(
+        row.width == rows[0].width for row in rows
+    )
 
 
 def _find_names(rows: list[_Row]) -> Title:
@@ -147,16 +155,24 @@ def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
     )
     for cells, group in groupby(rows, key=lambda row: len(row.cells)):
         run = [*group]
-        words = sum(not row.is_phrase for row in run)
-        if cells > 1:  # settings such as "Account,123" have no row of names
-            is_table = len(run) > 1 and not (is_apart and run[0].has_figure)
+        words = [row.cells[0] for row in run if not row.is_phrase]
+        if cells > 1:
+            is_table = len(run) > 1 and not (is_apart and _are_settings(run, names))
         elif is_apart:
-            is_table = words > HEADING_LINES_MAX
+            is_table = len(words) > HEADING_LINES_MAX
         else:
-            is_table = words > 1 or len(run) > HEADING_LINES_MAX
+            is_table = len({*words}) > 1 or len(run) > HEADING_LINES_MAX
         if is_table:
             return True
     return False
+
+
+def _are_settings(rows: list[_Row], names: _Row) -> bool:
+    """Whether rows are pairs such as ``Account,123`` and ``Currency,EUR``. Unlike the cells of a
+    column, their values are of different kinds."""
+    figures = sum(row.has_figure for row in rows)
+    is_mixed = rows[0].has_figure or 0 < 2 * figures <= len(rows)
+    return len(rows[0].cells) == 2 and is_mixed and rows[0].cells[0] != names.cells[0]
 
 
 def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
@@ -168,7 +184,8 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
         if len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below)
     ]
     unmarked = [row for row in above if not (row.is_comment or row.is_label)]
-    if not rivals and (is_apart or not unmarked) and names.cells[0].strip():
+    is_clear = not unmarked or (is_apart and sum(len(row.cells) > 1 for row in unmarked) < 2)
+    if is_clear and not rivals and names.cells[0].strip():
         return Title(names.line)
     if _is_repeated(names, below):
         return Title()
@@ -176,7 +193,7 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
         is_prose = row.is_prose and not names.is_prose
         if row in rivals:  # it can name the columns as well
             is_remark = is_prose or (is_apart and (row.is_label or row.has_figure))
-            is_set_off = is_apart or row.is_comment or any(map(_YEAR.search, row.cells))
+            is_set_off = is_apart or row.is_comment or row.has_year
             if not (is_remark and is_set_off and stands_out):
                 is_doubtful = (is_remark or row.is_comment) and (is_apart or stands_out)
                 return Title(0, names.line if is_doubtful else None)
@@ -184,10 +201,11 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
             if len(row.cells) == 1:  # it can name the only column, whose cells have commas
                 is_title = stands_out or is_apart or (row.is_phrase and not names.is_prose)
             else:  # it can be a row of names that lacks some
-                is_title = stands_out and (is_apart or row.has_figure or not all(row.cells))
+                is_set_off = is_apart or row.has_year or row.has_figure or not all(row.cells)
+                is_title = is_set_off and (stands_out or (is_apart and names.cells[0] != ""))
             if not is_title:
                 return Title()
-    is_sure = not rivals and (is_apart or not unmarked or (stands_out and len(unmarked) == 1))
+    is_sure = not rivals and (is_clear or (stands_out and len(unmarked) == 1))
     return Title(names.line, None if is_sure else 0)
 
 

@@ -26,6 +26,7 @@ from map_reduce.readers.storage.local import OpenFile, is_address, open_file, un
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 from map_reduce.readers.storage.unpacking import detect_packing, unpack
+from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
@@ -185,6 +186,13 @@ def _unpack_texts(
     packing = detect_packing(first, path) if get_record_kind(format).is_text else ""
     if not packing:
         format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
+        if format.rows.title_lines and (is_member or isinstance(source, PipeStream)):
+            names = format.rows.title_lines + 1  # the script's samples do not cover these texts
+            warn(
+                f"in {path!r}, the lines above line {names} are left out as a title. To confirm "
+                f"that, pass Csv(…, skip_lines={names - 1}) or --skip-lines {names - 1}",
+                subject="title or names",
+            )
         raw_pieces = _read_pieces(stream, source, piece_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
