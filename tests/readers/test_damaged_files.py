@@ -18,7 +18,7 @@ from map_reduce import Csv, Files, JsonArray, JsonLines, maps
 from map_reduce.client.inputs.describe import describe_input, recognise_inputs
 from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.inputs.named_columns import with_columns
-from map_reduce.errors import InputError
+from map_reduce.errors import InputError, MapReduceWarning
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.readers.lines import Undecodable
 
@@ -81,6 +81,7 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
     bad = 0
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
         warnings.simplefilter("ignore")
+        warnings.filterwarnings("error", "rows of CSV may be lost")  # quotes can join lines
         path = Path(folder, f"a.{form.ending}")
         path.write_bytes("".join(f"{line}\n" for line in lines).encode(errors="surrogateescape"))
         try:
@@ -97,7 +98,7 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
                         pairs.update(function(key, record))
                 except (TypeError, ValueError):
                     bad += 1
-        except InputError:
+        except (InputError, MapReduceWarning):
             return None
     return pairs if bad <= bad_max else None
 
