@@ -12,9 +12,8 @@ from map_reduce import maps, reducers
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
 from map_reduce.counters import PerTask, PlainSum
 from map_reduce.errors import ConfigError
-from map_reduce.execution.draws import WatchedFunction
 from map_reduce.execution.places import InputPlaces
-from map_reduce.execution.seeding import SeededMap, SeededReduce, Seeder
+from map_reduce.execution.seeding import SeededMap, SeededReduce, Seeder, WatchedFunction
 from map_reduce.job import Job
 from map_reduce.messages import BlockText
 from map_reduce.messages.splits import is_keyed

@@ -12,13 +12,17 @@ call them know nothing of seeds, and jobs without one pay nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+import importlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import msgspec
 
 from map_reduce.counters import origin
+from map_reduce.execution.draws import DrawWatch
 from map_reduce.execution.places import InputPlaces, digest_text, place_of_key
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
@@ -27,6 +31,9 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.running_task import running_task
 
 NamedGenerators = dict[str, Any]
+
+CHECKED_CALLS = 100
+"""So many first calls of a function without a seed are checked, and then one of each so many."""
 
 
 class _ProcessGenerators:
@@ -37,12 +44,29 @@ class _ProcessGenerators:
         self.call = ""
         self.common: NamedGenerators = {}  # the global ones, and those in values of ``per_worker``
         self.carried: NamedGenerators = {}  # by the function of that call
+        self.concurrent_watch: DrawWatch | None = None  # set while calls run side by side
         self._of_functions: dict[int, tuple[Any, NamedGenerators]] = {}
+        self._called_once: set[int] = set()
 
     def find_carried(self, function: Any) -> NamedGenerators:
         if id(function) not in self._of_functions:
             self._of_functions[id(function)] = function, _find_named("", function)
+            self._called_once.add(id(function))
+        elif id(function) in self._called_once:
+            self._called_once.remove(id(function))
+            self._watch_kept(function)
         return self._of_functions[id(function)][1]
+
+    def _watch_kept(self, function: Any) -> None:
+        """Watch what a function has made in its first call, and kept. It had no seed then."""
+        known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
+        kept = {*_find_named("", function).values()}.difference(known)
+        text = (
+            "a function makes a random generator in one call, and draws from it in later ones. "
+            "Options(seed=) does not reach it, so workers can draw the same numbers. Make it in "
+            "the script, or in a function with @per_worker"
+        )
+        PROCESS.draw_watches.append(DrawWatch(kept, text, allows_seeding=True))
 
     def begin_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
         is_first = self.seed is None
@@ -57,6 +81,8 @@ class _ProcessGenerators:
     def add(self, new: NamedGenerators) -> None:
         self.common |= new
         self.set_seeds(new)
+        if self.concurrent_watch is not None:
+            self.concurrent_watch.add(new.values())
 
     def set_seeds(self, named: NamedGenerators) -> None:
         for name, generator in named.items():
@@ -88,29 +114,52 @@ class Seeder(msgspec.Struct, frozen=True):
         _process.begin_call(self.seed, self.name_call(place), _process.find_carried(function))
 
 
-def list_carried(function: Any) -> Iterable[Any]:
-    """Return the generators that a function carries."""
-    return _process.find_carried(function).values()
+@contextmanager
+def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
+    """Watch calls that run side by side, in a job with a seed. No two workers draw alike."""
+    if "numpy" in sys.modules:
+        importlib.import_module("numpy.random")  # NumPy would wait for the first draw
+    seeder.prepare(function, os.urandom(16).hex())
+    _process.concurrent_watch = watch = DrawWatch(
+        (_process.carried | _process.common).values(),
+        "a function whose calls run side by side draws random numbers. These calls share their "
+        "generators, so Options(seed=) cannot make the numbers repeat. Draw them in a step before "
+        "it, and pass them in the item; or write concurrency=1",
+    )
+    PROCESS.draw_watches.append(watch)
+    try:
+        yield
+    finally:
+        PROCESS.draw_watches.remove(watch)
+        _process.concurrent_watch = None
 
 
 @contextmanager
 def seeded_set_up(name: str) -> Iterator[list[Any]]:
     """Give the set-up of a worker numbers of its own, so that all workers make the same value, and
     the present item loses none. Generators in what is added to the list are seeded from then on."""
+    values: list[Any] = []
+    is_alone = _process.concurrent_watch is None  # other calls must not lose their states
+    with _own_numbers(f"the set-up {name}") if is_alone else nullcontext():
+        yield values
+    used = (_process.carried | _process.common).values()
+    made = _find_named(name, values).items()
+    _process.add({key: generator for key, generator in made if generator not in used})
+
+
+@contextmanager
+def _own_numbers(other_call: str) -> Iterator[None]:
     call, used = _process.call, _process.carried | _process.common
     states = {key: generators.get_state(generator) for key, generator in used.items()}
-    _process.call = f"the set-up {name}"
+    _process.call = other_call
     _process.set_seeds(used)
-    values: list[Any] = []
     try:
-        yield values
+        yield
     finally:
         _process.call = call
         _process.set_seeds(_process.common)
         for key, state in states.items():
             generators.set_state(used[key], state)
-    made = _find_named(name, values).items()
-    _process.add({key: generator for key, generator in made if generator not in used.values()})
 
 
 class SeededMap(msgspec.Struct, frozen=True):
@@ -140,3 +189,26 @@ class SeededReduce(msgspec.Struct, frozen=True):
     def __call__(self, key: Any, values: Any) -> Any:
         self.seeder.prepare(self.function, place_of_key(key))
         return read_iterator(self.function(key, values))  # before the next key's seeds
+
+
+class WatchedFunction:
+    """A function that gets no seed in a job that has one, because no item stands behind a call."""
+
+    def __init__(self, function: Callable[..., Any], role: str) -> None:
+        self.function = function
+        self.role = role
+        self._calls = 0
+
+    def __call__(self, *arguments: Any) -> Any:
+        self._calls += 1
+        if self._calls > CHECKED_CALLS and self._calls % CHECKED_CALLS:
+            return self.function(*arguments)
+        carried = _process.find_carried(self.function)
+        watch = DrawWatch(
+            [*generators.list_global_generators().values(), *carried.values()],
+            f"{self.role} draws random numbers, and Options(seed=) cannot make these repeat. Draw "
+            "them in map or in reduce",
+        )
+        result = self.function(*arguments)
+        watch()
+        return result

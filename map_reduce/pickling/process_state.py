@@ -47,6 +47,8 @@ class ProcessState:
         """What the random generators of the script have lost on their way (``draws.py``)."""
         self.new_generators: list[Any] = []
         """The generators that were made here with new seeds, for global variables."""
+        self.lost_seeds: list[Any] = []
+        """Those of them that had a chosen seed in the script."""
         self.draw_watches: list[Callable[[], None]] = []
         """Each warns if a function has drawn from a generator that it should not use."""
         self.seeds_calls = False

@@ -215,7 +215,8 @@ def load_singleton(name: str, kind: type) -> Any:
 def make_seeded_generator(kind: Callable[[], Any]) -> Any:
     """Return a random generator with a seed of its own."""
     generator = kind()
-    generator.seed()
+    if hasattr(generator, "manual_seed"):  # those of PyTorch all begin with the same seed
+        generator.seed()
     PROCESS.new_generators.append(generator)
     return generator
 
@@ -224,6 +225,12 @@ def make_numpy_generator(kind: Callable[[Any], Any], bits: Callable[[], Any]) ->
     """Return a generator of numpy with a seed of its own."""
     generator = kind(bits())
     PROCESS.new_generators.append(generator)
+    return generator
+
+
+def note_lost_seed(generator: Any) -> Any:
+    """Return a new generator, which stands for one that the script has seeded."""
+    PROCESS.lost_seeds.append(generator)
     return generator
 
 

@@ -524,9 +524,10 @@ class BundleBuilder:
         """Return the object that is sent for a global variable with this value."""
         if (new := reseed_generator(value)) is None:
             return value
-        if generators.is_seeded(value):
-            self.generator_notes.add("variable")
-        return new
+        if not generators.is_seeded(value):
+            return new
+        self.generator_notes.add("variable")
+        return DeferredCall(rebuild.note_lost_seed, (new,))
 
     def describe_generators(self) -> list[str]:
         """Return what workers have to watch, as ``execution/draws.py`` takes it."""

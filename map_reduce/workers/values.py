@@ -231,10 +231,10 @@ async def _hold(value: _Value) -> None:
     with value.setting_up(lambda: _awaited_stack(made)):
         made = value.maker.__wrapped__()
         try:
-            if inspect.isasyncgen(made):
-                value.keep(_yielded(await anext(made, _NONE)), partial(_cancel, value, ended))
-            else:
-                value.keep(await made)
+            yields = inspect.isasyncgen(made)
+            with _own_random_numbers(value.name) as results:
+                results.append(_yielded(await anext(made, _NONE)) if yields else await made)
+            value.keep(results[0], partial(_cancel, value, ended) if yields else None)
         except asyncio.CancelledError as error:  # otherwise its awaiters would try for ever
             raise RuntimeError("it was cancelled") from error
     if value.failure is not None:

@@ -52,6 +52,21 @@ def test_a_dropped_seed_of_a_module_is_told(read, module):
         read(range(3)).map(lambda _: module.random()).collect()
 
 
+def test_an_unused_seed_is_not_blamed_on_another_variable(read):
+    variables = {"unused": np.random.default_rng(42), "used": np.random.default_rng()}
+    assert read(range(3)).map(eval("lambda _: unused and used.random()", variables)).count() == 3
+
+
+@pytest.mark.parametrize("make", [random.Random, np.random.RandomState])
+def test_a_function_can_seed_a_generator_that_it_carries(read, make):
+    closed = make()
+    in_global = eval("lambda n: rng.seed(n) or rng.random()", {"rng": make(1)})
+    for function in (in_global, lambda n: closed.seed(n) or closed.random()):
+        assert read(range(3)).map(function).collect() == [make(n).random() for n in range(3)]
+    with pytest.warns(MapReduceWarning, match="global variable"):
+        read(range(3)).map(with_global(make(1))).collect()
+
+
 def test_correct_programs_get_no_warning(read):
     unseeded = with_global(np.random.default_rng())
     own = [random.Random(number) for number in range(3)]

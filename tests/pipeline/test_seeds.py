@@ -239,6 +239,42 @@ def test_a_set_up_takes_no_numbers_from_its_item(servers):
     assert len(set(flat(one))) == 1 + 3 * 300
 
 
+def test_the_generator_of_an_async_set_up_is_seeded(read):
+    @per_worker
+    async def noise():
+        return np.random.default_rng()
+
+    async def trial(item):
+        return (await noise()).random()
+
+    trials = read(range(5), options=SEED).map(trial, concurrency=1)
+    assert trials.collect() == trials.collect()
+
+
+def test_concurrent_draws_from_a_set_up_are_told(read):
+    @per_worker
+    def noise():
+        return np.random.default_rng(1)
+
+    items = read(range(20), options=SEED)
+    assert items.map(lambda _: noise() is None, concurrency=4).map(draw).count() == 20
+    with pytest.warns(MapReduceWarning, match="side by side"):
+        items.map(lambda _: noise().random(), concurrency=4).collect()
+
+
+def test_a_generator_that_a_call_keeps_for_later_ones_is_told(read):
+    kept = {}
+
+    def renew(number):
+        kept["noise"] = random.Random(number)
+        return kept["noise"].random()
+
+    items = read(range(300), options=SEED)
+    assert items.map(renew).count() == 300
+    with pytest.warns(MapReduceWarning, match="in later ones.*per_worker"):
+        items.map(lambda _: kept.setdefault("noise", random.Random(1)).random()).collect()
+
+
 def test_a_long_generator_is_not_disturbed_by_later_steps(read):
     many = read([0], options=SEED).flat_map(lambda _: (random.random() for _ in range(10_000)))
     assert many.filter(draw).collect() == many.collect()

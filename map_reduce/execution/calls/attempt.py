@@ -110,9 +110,10 @@ class AttemptCalls:
             self._tracker.window.keep_before(math.inf)
         with ExitStack() as stack:
             if self._managed.seeder is not None and self._calls.limits.concurrency > 1:
-                from map_reduce.execution import draws  # late: few jobs have a seed
+                from map_reduce.execution import seeding  # late: few jobs have a seed
 
-                stack.enter_context(draws.watching_concurrent_calls(self._managed.function))
+                seeder, function = self._managed.seeder, self._managed.function
+                stack.enter_context(seeding.watching_concurrent_calls(seeder, function))
             restore = partial(self._restore, self._open_journals(stack))
             dispatcher, loop = self._create_dispatcher(), get_event_loop()
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
