@@ -29,9 +29,12 @@ SAMPLE_ROWS = 200
 
 PIECE_BYTES = 1 << 16
 
-REPETITION_MAX = 16
-"""How many times longer the lines can be than what the workbook may unpack to. Many cells can refer
-to one long text, and a line has a place for each empty cell."""
+LINES_RATIO_MAX = 1000
+"""How many times longer than the workbook its lines can be. Many cells can refer to one long text,
+and a line has a place for each empty cell."""
+
+ALWAYS_WRITTEN_BYTES = 128 << 20
+"""Up to this length, any ratio is accepted."""
 
 _TIME_TYPES: dict[str, Callable[[Any], Any]] = {
     "date": datetime.date.fromisoformat,
@@ -122,7 +125,7 @@ class _SheetText(ConvertedText):
 
     def __iter__(self) -> Iterator[PieceAt]:
         encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
-        bytes_max = REPETITION_MAX * self._sheet.parts.bytes_max
+        bytes_max = max(ALWAYS_WRITTEN_BYTES, LINES_RATIO_MAX * self._size_bytes)
         piece = bytearray()
         written = total_bytes = 0
         for number, row in self._rows:

@@ -25,9 +25,6 @@ ROWS_MAX = 1 << 22
 COLUMNS_MAX = 18_278
 """The column ZZZ."""
 
-STYLES_MAX = 1 << 20
-"""Excel has at most 65,490."""
-
 SHARED_STRINGS_BYTES_MAX = 1 << 30
 
 _FORMULA_CHARACTERS_MAX = 8192
@@ -168,8 +165,6 @@ class WorkbookCells:
                 formats[int(attributes["numFmtId"])] = attributes["formatCode"]
             elif (parent, tag) == ("cellXfs", "xf"):
                 styles.append(int(attributes.get("numFmtId", 0)))
-                if len(styles) > STYLES_MAX:
-                    raise self._parts.too_large(f"it has more than {STYLES_MAX:,} styles")
         kinds = {number: _time_kind(formats.get(number, "")) for number in {*styles}}
         return {at: kinds[number] for at, number in enumerate(styles) if kinds[number]}
 

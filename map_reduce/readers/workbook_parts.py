@@ -22,6 +22,11 @@ UNPACKED_RATIO_MAX = 100
 ALWAYS_UNPACKED_BYTES = 64 << 20
 """Up to this size, any ratio is accepted."""
 
+TAGS_PER_BYTE_MAX = 16
+"""Tags take the time and the memory. Spreadsheets save about one or two for each packed byte."""
+
+ALWAYS_READ_TAGS = 1 << 20
+
 TEXT_BYTES_MAX = 4 << 20
 """The longest text or tag. A cell of Excel has at most 32,767 characters."""
 
@@ -34,7 +39,7 @@ Element = tuple[str, str, dict[str, str], str]
 
 
 class WorkbookParts:
-    """The parts of the workbook with these bytes.
+    """The parts of the workbook with these bytes. The case of their names does not matter.
 
     Attributes:
         bytes_max: how much this workbook may unpack to.
@@ -47,14 +52,15 @@ class WorkbookParts:
     def __init__(self, data: bytes, path: str) -> None:
         self._path = path
         self._archive = zipfile.ZipFile(io.BytesIO(data))
-        self._sizes = {part.filename: part.file_size for part in self._archive.infolist()}
-        self.bytes_max = self._check_size(sum(self._sizes.values()), len(data))
+        self._parts = {part.filename.lower(): part for part in self._archive.infolist()}
+        unpacked_bytes = sum(part.file_size for part in self._parts.values())
+        self.bytes_max = self._check_size(unpacked_bytes, len(data))
 
     def __contains__(self, name: str) -> bool:
-        return name in self._sizes
+        return name.lower() in self._parts
 
     def size_bytes(self, name: str) -> int:
-        return self._sizes.get(name, 0)
+        return self._parts[name.lower()].file_size if name in self else 0
 
     def too_large(self, problem: str) -> InputUnreadableError:
         """Return the error for a workbook that is beyond a limit."""
@@ -72,16 +78,16 @@ class WorkbookParts:
         for _, tag, attributes, _ in self.elements(listing) if listing in self else ():
             if tag == "Relationship":
                 part = posixpath.normpath(posixpath.join(folder, attributes["Target"])).lstrip("/")
-                if part in self:
-                    related[attributes["Id"]] = attributes["Type"].rpartition("/")[2], part
+                related[attributes["Id"]] = attributes["Type"].rpartition("/")[2], part
         return related
 
     def elements(self, name: str) -> Iterator[Element]:
         """Yield the elements of a part, each after those that it contains."""
-        part = self._archive.getinfo(name)
+        part = self._parts[name.lower()]
         self._check_size(part.file_size, part.compress_size)
         if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise ValueError(f"{name} is not compressed with deflate")  # others unpack all at once
+        self._check_tags(part)
         parser, ended = _create_parser()
         bytes_in_element = 0
         with self._archive.open(part) as file:
@@ -94,6 +100,15 @@ class WorkbookParts:
                 ended.clear()
         parser.Parse(b"", True)
         yield from ended
+
+    def _check_tags(self, part: zipfile.ZipInfo) -> None:
+        """Counting them is a hundred times as fast as parsing them."""
+        tags_max = max(ALWAYS_READ_TAGS, TAGS_PER_BYTE_MAX * part.compress_size)
+        if part.file_size > len("<a>") * tags_max:
+            with self._archive.open(part) as file:
+                pieces = iter(lambda: file.read(_PIECE_BYTES), b"")
+                if sum(piece.count(b"<") for piece in pieces) > tags_max:
+                    raise self.too_large(f"{part.filename} has more than {tags_max:,} tags of XML")
 
     def _check_size(self, unpacked_bytes: int, packed_bytes: int) -> int:
         """Return how much so many bytes may unpack to."""

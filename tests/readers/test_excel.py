@@ -17,7 +17,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.file_splits import read_file_blocks
 from map_reduce.client.inputs.table_warnings import warn_of_non_data_rows
 from map_reduce.errors import InputUnreadableError, MapReduceWarning, is_missing_package
-from map_reduce.readers import workbook_cells, workbook_parts
+from map_reduce.readers import sheet_rows, workbook_cells, workbook_parts
 
 NAMES, ROME, OSLO = ["city", "amount", "note"], ["Rome", 10, "x"], ["Oslo", 7.5]
 ROWS = [{"city": "Rome", "amount": 10, "note": "x"}, {"city": "Oslo", "amount": 7.5, "note": None}]
@@ -155,6 +155,14 @@ def save_xml(path, rows="", strings="", others=(), method=zipfile.ZIP_DEFLATED):
             book.writestr(name, data)
 
 
+def drop_part(path, dropped):
+    with zipfile.ZipFile(path) as book:
+        parts = {name: book.read(name) for name in book.namelist() if name != dropped}
+    with zipfile.ZipFile(path, "w") as book:
+        for name, data in parts.items():
+            book.writestr(name, data)
+
+
 def inline(text, place=""):
     return f'<c {place and f"r={place!r}"} t="inlineStr"><is><t>{text}</t></is></c>'
 
@@ -196,6 +204,21 @@ def test_forms_of_cells_that_other_programs_write(path):
     ]
 
 
+def test_the_case_of_the_names_of_parts_does_not_matter(path):
+    strings = {"xl/SharedStrings.xml": "<sst><si><t>Rome</t></si></sst>"}
+    save_xml(path, '<row><c t="s"><v>0</v></c></row>', others=strings)
+    drop_part(path, STRINGS)
+    assert read(path, header=["city"]) == [{"city": "Rome"}]
+
+
+def test_another_sheet_is_not_read_for_one_that_is_missing(path):
+    save(path, Sales=[NAMES, ROME], Returns=[NAMES, OSLO])
+    drop_part(path, SHEET)
+    with pytest.raises(InputUnreadableError, match=r"is damaged.*sheet1\.xml"):
+        read(path)
+    assert read(path, sheet=1) == ROWS[1:]
+
+
 def test_dates_that_count_from_1904(path):
     book = openpyxl.Workbook()
     book.epoch = dt.datetime(1904, 1, 1)
@@ -216,7 +239,8 @@ def low_limits(monkeypatch):
     monkeypatch.setattr(workbook_parts, "TEXT_BYTES_MAX", 1 << 17)
     monkeypatch.setattr(workbook_cells, "TEXT_BYTES_MAX", 1 << 17)
     monkeypatch.setattr(workbook_cells, "SHARED_STRINGS_BYTES_MAX", 1 << 19)
-    monkeypatch.setattr(workbook_cells, "STYLES_MAX", 100)
+    monkeypatch.setattr(workbook_parts, "ALWAYS_READ_TAGS", 1 << 15)
+    monkeypatch.setattr(sheet_rows, "ALWAYS_WRITTEN_BYTES", 1 << 20)
 
 
 def assert_refused_in_little_memory(path, message):
@@ -238,10 +262,11 @@ TOO_LARGE = {
     "styles": ({"others": {STYLES: "<xf/>" * 800_000}}, "100 times as much"),
     "padded": ({"rows": "<row/>" * 800_000, "others": {"a.png": NOISE}}, "100 times as much"),
     "all strings": ({"strings": LONG * 20}, "shared strings unpack"),
-    "many styles": ({"others": {STYLES: f"<cellXfs>{'<xf/>' * 101}</cellXfs>"}}, "100 styles"),
+    "many styles": ({"others": {STYLES: f"<cellXfs>{'<xf/>' * 40_000}</cellXfs>"}}, "tags of XML"),
+    "empty rows": ({"rows": "<row/>" * 40_000}, "32,768 tags"),
     "cell": ({"rows": f"<row>{inline('x' * 500_000)}</row>"}, "has a text of over"),
-    "long row": ({"rows": f"<row>{SHARED * 9000}</row>", "strings": LONG}, "a row has more"),
-    "wide row": ({"rows": f"<row>{'<c/>' * 100_000}</row>"}, "18,278 columns"),
+    "long row": ({"rows": f"<row>{SHARED * 900}</row>", "strings": LONG}, "a row has more"),
+    "wide row": ({"rows": f"<row>{'<c/>' * 20_000}</row>"}, "18,278 columns"),
     "far row": ({"rows": '<row r="2000000000"/>'}, "4,194,304 rows"),
     "repeated": (
         {"rows": f"<row>{inline('a')}</row>" + f"<row>{SHARED}</row>" * 600, "strings": LONG},
@@ -251,7 +276,7 @@ TOO_LARGE = {
         {"rows": FORMULA + '<row><c r="A2"><f t="shared" si="0"/></c></row>' * 200},
         "its formulas take",
     ),
-    "deep": ({"rows": "<a>" * 200_000}, "levels deep"),
+    "deep": ({"rows": "<a>" * 200}, "levels deep"),
     "entities": ({"others": {SHEET: '<!DOCTYPE a [<!ENTITY b "c">]><a>&b;</a>'}}, "DOCTYPE"),
     "bzip2": ({"method": zipfile.ZIP_BZIP2}, "not compressed with deflate"),
 }

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,6 +29,7 @@ FILES_MAX = 3
 INSPECTED_BYTES = 1 << 14
 ROWS_COMPARED = 10
 WORKBOOK_BYTES_MAX = 256 << 10
+SHEET_BYTES_MAX = 16 << 20
 """The last row of a sheet is found only by reading all of it."""
 
 # Compiled when they are first used, since few scripts read tables.
@@ -117,10 +117,13 @@ def _check_sheet_rows(path: str, files: FileInput) -> str:
     with file_splits.open_input(path, files) as (_, whole, _):
         if whole.end > WORKBOOK_BYTES_MAX:
             return ""
-    blocks = deque(file_splits.read_split_blocks(whole, INSPECTED_BYTES), maxlen=1)
-    if not blocks:
+    block = None
+    for block in file_splits.read_split_blocks(whole, INSPECTED_BYTES):
+        if block.start > SHEET_BYTES_MAX:
+            return ""
+    if block is None:
         return ""
-    row = blocks[-1].records(len(blocks[-1].data))[-1][1]
+    row = block.records(len(block.data))[-1][1]
     return _check_total(["" if cell is None else str(cell) for cell in row.values()], [*row], path)
 
 
