@@ -1,33 +1,17 @@
-"""Chooses the files with records among those of an archive or a pattern, and warns of the others.
+"""Chooses the files of an archive or a pattern by their names, and warns of the others.
 
-Downloads have a README beside their tables, and backups have links and the folders of tools. A file
-is left out only if it plainly has no records of the kind that is read. If that is not plain, it is
-read, and the warning says so. The files come one after another, as in a tar archive in a pipe.
+Downloads have a README beside their tables. A file is left out only if its name says that it is of
+another kind. If its name says nothing, it is read; beside tables, the warning says so.
 """
 
 from __future__ import annotations
 
-import codecs
 import re
-from collections.abc import Iterable, Iterator
-from typing import Protocol, TypeVar
 
-from map_reduce.errors import InputError
-from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.encoding_detection import detect_encoding
-from map_reduce.readers.storage.unpacking import detect_packing
-from map_reduce.readers.table_kinds import format_of_name, is_document
+from map_reduce.readers.table_kinds import format_of_name, is_archive_name, is_document, is_readme
 from map_reduce.util.user_warnings import warn
 
-HEAD_BYTES = 1 << 16
-"""How much of a file is looked at. Notes are shorter than this."""
-
-NOTES_MAX = 16
-"""Only so many files are looked at to find notes, and so many to find a table."""
-
 NAMES_SHOWN = 5
-
-OTHER_KIND = "of another kind"
 
 _FORMATS = {
     "csv": (("csv",), ("jsonl", "json")),
@@ -40,136 +24,61 @@ _FORMATS = {
 _NUMBER = re.compile(r"[.-][\d-]+(?=(\.(gz|bz2|xz|zst|lz4))?$)")
 """Of a rotated file, as in ``a.csv.1``."""
 
-_ARCHIVE = re.compile(r"(?i)\.(zip|tar|tar\.\w+|tgz|tbz2?|txz)$")
-
-
-class Candidate(Protocol):
-    """A file that may have records."""
-
-    @property
-    def name(self) -> str: ...
-
-    def head(self) -> bytes:
-        """Return the first :data:`HEAD_BYTES` bytes, or none if they cannot be read."""
-
-
-C = TypeVar("C", bound=Candidate)
-
 
 class FileChoice:
-    """The choice among the files of one archive or pattern."""
+    """The choice among the files of one archive or pattern, for a kind of records."""
 
-    def __init__(self, format: TextFormat) -> None:
-        self._format = format
+    def __init__(self, kind: str) -> None:
+        self._kind = kind
         self._left_out: dict[str, list[str]] = {}
-        self._doubtful: list[str] = []
+        self._readmes: list[str] = []
+        self._unknown: list[str] = []
+        self._has_table = False
 
     def leave_out(self, name: str, reason: str) -> None:
         """Note a file for the warning."""
         self._left_out.setdefault(reason, []).append(name)
 
-    def of_kind(self, files: Iterable[C]) -> Iterator[C]:
-        """Yield, in order, the files that can have records of the format's kind."""
-        if self._format.rows.kind in _FORMATS:
-            yield from self._tables(files)
-            return
-        has_long_records = self._format.rows.kind in ("grouped", "separated")
-        for file in files:
-            if has_long_records and is_document(file.name):
-                self._doubtful.append(file.name)
-            yield file
-
-    def is_binary(self, file: Candidate) -> bool:
-        """Whether a file is no text in the format's encoding."""
-        try:
-            if packing := detect_packing(file.head(), file.name):
-                return packing == "zip"
-            format, start = detect_encoding(file.head(), self._format, file.name)
-            decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
-            text = decoder.decode(file.head()[start:])
-        except UnicodeError:
-            return not self._format.rows.guesses_encoding or b"\0" in file.head()
-        except InputError:
+    def accepts(self, name: str, *, is_hidden: bool = False) -> bool:
+        """Return whether a file is read. Do not ask for an empty one, which needs no warning."""
+        if self._kind not in _FORMATS:
+            self.note_read(name)
             return True
-        return "\0" in text and self._format.rows.separator != "\0"
+        own, foreign = _FORMATS[self._kind]
+        named = format_of_name(_NUMBER.sub("", name))
+        if named in own:
+            self._has_table = True
+        elif named in foreign or is_document(name) or is_hidden:
+            self.leave_out(name, "of another kind")
+            return False
+        elif not is_archive_name(name):
+            self._unknown.append(name)
+        return True
 
-    def is_setting(self, file: Candidate) -> bool:
-        """Whether a hidden file is none of the tables that are read, as ``.gitignore`` is."""
-        is_unnamed = self._format.rows.kind in _FORMATS and not format_of_name(file.name)
-        return is_unnamed and self._is_note(file)
+    def note_read(self, name: str) -> None:
+        """Note a file that is read whatever its name is. As plain lines, a README is data too."""
+        has_records = self._kind in (*_FORMATS, "grouped", "separated")
+        if has_records and is_readme(name) and not format_of_name(name):
+            self._readmes.append(name)
+
+    def describe_left_out(self) -> str:
+        """Return the names of the files that were left out, with the reasons; "" for none."""
+        return "; ".join(f"{_listed(names)} ({why})" for why, names in self._left_out.items())
 
     def warn(self, where: str, advice: str) -> None:
         """Warn of the files that were left out, and of those that may have no records."""
-        if self._left_out:
-            count = sum(map(len, self._left_out.values()))
-            files = "; ".join(f"{_listed(names)} ({why})" for why, names in self._left_out.items())
+        if count := sum(map(len, self._left_out.values())):
             warn(
                 f"{count} {'file' if count == 1 else 'files'} of {where} "
-                f"{'is' if count == 1 else 'are'} left out: {files}. {advice}",
+                f"{'is' if count == 1 else 'are'} left out: {self.describe_left_out()}. {advice}",
                 subject=f"files are left out: {', '.join(sorted(self._left_out))}",
             )
-        if self._doubtful:
+        if doubtful := self._readmes + (self._unknown if self._has_table else []):
             warn(
                 f"files of {where} are read as records, although their names suggest another "
-                f"kind: {_listed(self._doubtful)}. {advice}",
+                f"kind: {_listed(doubtful)}. {advice}",
                 subject="files of another kind are read",
             )
-
-    def _tables(self, files: Iterable[C]) -> Iterator[C]:
-        """A file is a note only beside a table, so it waits until the next file shows that."""
-        own, foreign = _FORMATS[self._format.rows.kind]
-        waiting: list[C] = []
-        others: list[str] = []
-        own_count = other_count = 0
-        has_table = False
-        for file in files:
-            named = format_of_name(_NUMBER.sub("", file.name))
-            if named in own:
-                own_count += 1
-                has_table = has_table or (own_count <= NOTES_MAX and self._is_table(file))
-            elif named in foreign or is_document(file.name):
-                self.leave_out(file.name, OTHER_KIND)
-                continue
-            elif not _ARCHIVE.search(file.name):
-                other_count += 1
-                if other_count <= NOTES_MAX and self._is_note(file):
-                    waiting.append(file)
-                    continue
-                if other_count > NOTES_MAX or file.head():
-                    others.append(file.name)
-            yield from self._release(waiting, others, are_notes=has_table)
-            yield file
-        yield from self._release(waiting, others, are_notes=has_table)
-        self._doubtful += others if own_count else ()
-
-    def _release(self, waiting: list[C], others: list[str], *, are_notes: bool) -> Iterator[C]:
-        while waiting:
-            file = waiting.pop(0)
-            if are_notes:
-                self.leave_out(file.name, OTHER_KIND)
-            else:
-                others.append(file.name)
-                yield file
-
-    def _is_note(self, file: Candidate) -> bool:
-        return 0 < len(file.head()) < HEAD_BYTES and not self._is_table(file)
-
-    def _is_table(self, file: Candidate) -> bool:
-        """A packed or binary file counts as one: its reader finds out more."""
-        try:
-            return bool(detect_packing(file.head(), file.name)) or self._has_rows(file)
-        except InputError:
-            return True
-
-    def _has_rows(self, file: Candidate) -> bool:
-        """Whether most lines have a separator of CSV, or any begins as JSON does."""
-        rows = self._format.rows
-        lines = [line for line in file.head().replace(b"\0", b"").splitlines() if line.strip()]
-        if rows.kind != "csv" and any(re.match(rb'\W*[\[{"]|[-\d.]+$', line) for line in lines):
-            return True
-        marks = [mark.encode() for mark in rows.separator[:1] or ",;|\t"]
-        separated = sum(any(mark in line for mark in marks) for line in lines)
-        return rows.kind in ("csv", "detected") and 2 * separated > len(lines)
 
 
 def _listed(names: list[str]) -> str:

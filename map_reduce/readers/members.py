@@ -7,15 +7,18 @@ warning.
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import Any
 
-from map_reduce.errors import InputUnreadableError
+from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.file_choice import HEAD_BYTES, NAMES_SHOWN, OTHER_KIND, FileChoice
-from map_reduce.readers.storage.streams import Stream
-from map_reduce.readers.storage.unpacking import open_members
+from map_reduce.readers.encoding_detection import DETECTION_BYTES, detect_encoding
+from map_reduce.readers.file_choice import NAMES_SHOWN, FileChoice
+from map_reduce.readers.storage.streams import PushbackStream, Stream
+from map_reduce.readers.storage.unpacking import detect_packing, open_members
+from map_reduce.readers.table_kinds import is_readme
 
 _METADATA = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini")
 
@@ -24,84 +27,88 @@ _TOOL_FOLDERS = (".git", ".hg", ".svn", ".ipynb_checkpoints")
 
 _LINK = "links or devices, which have no content"
 
+_ADVICE = "To choose the files yourself, pass members='PATTERN' or --members"
+
 _Members = Iterable[tuple[str, Stream | None]]
-
-
-class ArchiveMember:
-    """A file in an archive, whose beginning can be looked at before it is read. If that is all of
-    it, it can still be read after later members."""
-
-    def __init__(self, name: str, stream: Stream) -> None:
-        self.name = name
-        self._stream: Stream | None = stream
-        self._head: bytes | None = None
-        self._error: InputUnreadableError | None = None
-
-    def head(self) -> bytes:
-        """Return its first bytes; none if it is damaged there, which :meth:`read` reports."""
-        if self._head is None:
-            assert self._stream is not None
-            self._head = b""
-            try:
-                self._head = self._stream.read(HEAD_BYTES)
-                if len(self._head) < HEAD_BYTES:
-                    self._stream.read(1)  # raises if damage was the reason
-                    self._stream = None
-            except InputUnreadableError as error:
-                self._error = error
-        return b"" if self._error else self._head
-
-    def read(self, size: int = -1, /) -> bytes:
-        head = self._head or b""
-        data, self._head = (head, b"") if size < 0 else (head[:size], head[size:])
-        if self._error and not data:
-            raise self._error
-        if self._error or self._stream is None or len(data) == size:
-            return data
-        return data + self._stream.read(size - len(data) if size >= 0 else -1)
 
 
 def choose_members(
     source: Any, packing: str, path: str, format: TextFormat, pattern: str
-) -> Iterator[ArchiveMember]:
+) -> Iterator[tuple[str, Stream]]:
     """Yield the members to read, and then warn of the others. Read each before the next one.
 
     Raises:
-        InputUnreadableError: the archive is damaged, or none of its files matches the pattern.
+        InputUnreadableError: the archive is damaged, or none of its files is chosen.
     """
     members = open_members(source, packing, path)
-    choice = FileChoice(format)
+    choice = FileChoice(format.rows.kind)
     if pattern:
         yield from _matching(members, pattern, path, choice)
     else:
-        yield from choice.of_kind(_with_data(members, choice))
-    choice.warn(repr(path), "To choose the files yourself, pass members='PATTERN' or --members")
+        yield from _with_data(members, format, path, choice)
+    choice.warn(repr(path), _ADVICE)
 
 
-def _with_data(members: _Members, choice: FileChoice) -> Iterator[ArchiveMember]:
+def _with_data(
+    members: _Members, format: TextFormat, path: str, choice: FileChoice
+) -> Iterator[tuple[str, Stream]]:
+    has_data = False
     for name, stream in members:
-        parts = _split(name)
-        if any(part in _METADATA for part in parts) or name.rpartition("/")[2].startswith("._"):
+        parts, own_name = _split(name), name.rpartition("/")[2]
+        is_hidden = any(map(_is_hidden, parts))
+        if any(part in _METADATA for part in parts) or own_name.startswith("._"):
             continue
         if stream is None:
             choice.leave_out(name, _LINK)
-            continue
-        member = ArchiveMember(name, stream)
-        if not any(map(_is_hidden, parts)):
-            yield member
         elif any(part in _TOOL_FOLDERS for part in parts):
             choice.leave_out(name, "in the folder of a tool")
-        elif choice.is_binary(member) or name.rpartition("/")[2].startswith("~$"):
+        elif (head := _read_head(stream)) == b"":
+            yield name, stream
+        elif is_hidden and (own_name.startswith("~$") or not _is_text(head, format, name)):
             choice.leave_out(name, "hidden, and no text")
-        elif choice.is_setting(member):
-            choice.leave_out(name, OTHER_KIND)
-        else:
-            yield member
+        elif choice.accepts(name, is_hidden=is_hidden):
+            has_data = True
+            yield name, PushbackStream(head, stream) if isinstance(head, bytes) else head
+    if not has_data and (left_out := choice.describe_left_out()):
+        raise InputUnreadableError(f"all files of {path!r} are left out: {left_out}. {_ADVICE}")
+
+
+def _read_head(stream: Stream) -> bytes | _Damaged:
+    try:
+        return stream.read(DETECTION_BYTES)
+    except InputUnreadableError as error:
+        return _Damaged(error)
+
+
+class _Damaged:
+    """A member whose reader gets the error, so that the other members can still be read."""
+
+    def __init__(self, error: InputUnreadableError) -> None:
+        self._error = error
+
+    def read(self, size: int = -1, /) -> bytes:
+        raise self._error
+
+
+def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
+    """Whether a file that begins with these bytes can be decoded."""
+    if not isinstance(head, bytes):
+        return False
+    try:
+        if packing := detect_packing(head, name):
+            return packing != "zip"
+        found, start = detect_encoding(head, format, name)
+        text = codecs.getincrementaldecoder(found.encoding)(found.errors).decode(head[start:])
+    except UnicodeError:
+        return format.rows.guesses_encoding and b"\0" not in head
+    except InputError:
+        return False
+    return "\0" not in text or format.rows.separator == "\0"
 
 
 def _matching(
     members: _Members, pattern: str, path: str, choice: FileChoice
-) -> Iterator[ArchiveMember]:
+) -> Iterator[tuple[str, Stream]]:
     """As on a disk, wildcards do not match hidden names."""
     wanted = pattern.removeprefix("./").split("/")
     hidden_wanted = [*filter(_is_hidden, wanted)]
@@ -118,7 +125,9 @@ def _matching(
             if stream is None:
                 choice.leave_out(name, _LINK)
             else:
-                yield ArchiveMember(name, stream)
+                if pattern != "*" and not is_readme(pattern):
+                    choice.note_read(name)
+                yield name, stream
         elif len(others) < NAMES_SHOWN and not name.startswith("__MACOSX/"):
             others.append(name)
     if others and not has_match:

@@ -208,8 +208,8 @@ def _unpack_texts(
         from map_reduce.readers.members import choose_members  # late: few jobs need it
 
         pattern = "" if is_member else format.rows.members
-        for member in choose_members(packed, packing, path, format, pattern):
-            name = f"{path}/{member.name}"
+        for own_name, member in choose_members(packed, packing, path, format, pattern):
+            name = f"{path}/{own_name}"
             texts = _unpack_texts(member, name, format, source, piece_bytes, depth + 1, True)
             yield from _member_texts(texts, name, format)
 

@@ -26,15 +26,26 @@ _FORMATS = {
 
 _ENDING = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
 
-_DOCUMENT = re.compile(
-    r"(^|/)((?i:read_?me)([-_.][^/]*)?|(LICEN[CS]E|COPYING)(\.txt)?)$"
-    r"|(?i:\.(md|rst|html?|xml|ya?ml))$"
+_DOCUMENT_ENDINGS = (".md", ".rst", ".htm", ".html", ".xml", ".yml", ".yaml")
+
+_README = re.compile(
+    r"(^|/)((?i:read_?me)([-_.][^/]*)?|((?i:licen[cs]e)|COPYING|NOTICE|CHANGELOG)(\.txt|\.md)?)$"
 )
+
+
+def is_readme(path: str) -> bool:
+    """Return whether a name is that of a README or a licence."""
+    return bool(_README.search(path))
 
 
 def is_document(path: str) -> bool:
     """Return whether a name is that of a README, a licence or another text that is no table."""
-    return bool(_DOCUMENT.search(path))
+    return is_readme(path) or path.lower().endswith(_DOCUMENT_ENDINGS)
+
+
+def is_archive_name(path: str) -> bool:
+    """Return whether a name is that of a zip or tar archive."""
+    return bool(re.search(r"(?i)\.(zip|tar|tar\.\w+|tgz|tbz2?|txz|tzst)$", path))
 
 
 def format_of_name(path: str) -> str:

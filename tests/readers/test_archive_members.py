@@ -116,7 +116,7 @@ def test_a_member_that_cannot_be_read_names_the_argument(archive, read):
         read(Csv(path))
 
 
-@pytest.mark.parametrize("other", ["README.txt", "LICENSE", "about.md", "notes.txt", "z.txt"])
+@pytest.mark.parametrize("other", ["README.txt", "LICENSE", "about.md", "license.txt"])
 @pytest.mark.parametrize(
     ("kind", "name", "data"),
     [
@@ -151,17 +151,45 @@ def test_tables_of_one_column_keep_their_order(download, read):
     assert read(Csv(path)) == [{"n": str(number)} for number in range(20)]
 
 
+@pytest.mark.parametrize("name", ["a.txt", "part-0"])
 @pytest.mark.parametrize("text", [TABLE, "city\nRome\n"])
-def test_a_doubtful_file_is_read_with_a_warning(download, read, text):
-    path = download({"a.txt": text, "b.csv": text})
-    with pytest.warns(MapReduceWarning, match=r"are read as records.*a\.txt'"):
+def test_a_file_of_an_unknown_kind_is_read_with_a_warning(download, read, name, text):
+    path = download({name: text, "z.csv": TABLE})
+    with pytest.warns(MapReduceWarning, match=f"are read as records.*{name}'"):
         assert [row["city"] for row in read(Csv(path))] == ["Rome", "Rome"]
+
+
+def test_empty_files_beside_tables_cause_no_warning(download, read):
+    assert read(Csv(download({".gitkeep": "", "_SUCCESS": "", "a.csv": TABLE}))) == [ROW]
+
+
+def test_a_readme_with_the_ending_of_the_tables_is_named(tmp_path, read):
+    files = {"README.txt": PROSE, "a.txt": TABLE}
+    write_folder(tmp_path / "a", files)
+    with pytest.warns(MapReduceWarning, match="left out: .*README"):
+        assert read(Csv(tmp_path / "a/*.txt")) == [ROW]
+    path = write_zip(tmp_path / "a.zip", files | {"README.txt": TABLE})
+    with pytest.warns(MapReduceWarning, match="are read as records.*README"):
+        assert read(Csv(path, members="*.txt")) == [ROW, ROW]
+    assert read(Csv(path, members="*")) == [ROW, ROW]
+
+
+def test_an_archive_of_which_nothing_is_read_is_refused(archive, read):
+    path = archive({"export.json": TABLE, "README": PROSE})
+    with pytest.raises(InputUnreadableError, match=r"all files .*'export.json'.*members="):
+        read(Csv(path))
+    assert read(Csv(path, members="*.json")) == [ROW]
 
 
 def test_a_readme_among_longer_records_is_read_with_a_warning(download, read):
     path = download({"README": "genes", "a.fa": ">a"})
     with pytest.warns(MapReduceWarning, match="are read as records.*README"):
         assert read(TextRecords(path, begin=">")) == ["genes", ">a"]
+
+
+def test_longer_records_in_documents_cause_no_warning(download, read):
+    path = download({"a.xml": "<page>", "b.txt": "<page>"})
+    assert read(TextRecords(path, begin="<page>")) == ["<page>", "<page>"]
 
 
 def test_a_file_that_is_named_in_full_is_read(tmp_path, read):

@@ -132,8 +132,8 @@ def numbers(rows: list[dict[str, int]]) -> list[int]:
     return sorted(row["n"] for row in rows)
 
 
-def test_notes_beside_tables_are_left_out(anywhere: Place) -> None:
-    files = {"README": b"Sales\nFree\n", "a.csv": b"n,m\n1,2\n", "notes.txt": b"Made\nby Ann\n"}
+def test_documents_beside_tables_are_left_out(anywhere: Place) -> None:
+    files = {"README": b"Sales\nFree\n", "a.csv": b"n,m\n1,2\n", "notes.md": b"Made\nby Ann\n"}
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w") as writer:
         for name, data in files.items():
@@ -141,7 +141,7 @@ def test_notes_beside_tables_are_left_out(anywhere: Place) -> None:
             writer.writestr(name, data)
     anywhere.put("sales.zip", archive.getvalue())
     for path in ("sales/*", "sales.zip"):
-        with pytest.warns(UserWarning, match=r"2 files of .* left out: .*README'.*notes\.txt'"):
+        with pytest.warns(UserWarning, match=r"2 files of .* left out: .*README'.*notes\.md'"):
             assert anywhere.read(Csv, path) == [{"n": "1", "m": "2"}]
 
 

@@ -113,7 +113,7 @@ def list_files(
         try:
             is_address = local.is_address(path)
             group = remote_files.matches(path) if is_address else _match_local(path, format)
-            groups.append(_of_kind(group, format, storage_options))
+            groups.append(_of_kind(group, format.rows.kind))
         except InputMissingError as error:
             if not skip_unreadable or glob.has_magic(path):
                 raise
@@ -160,15 +160,13 @@ class _PathMatches(msgspec.Struct, frozen=True):
     is_listed: bool
 
 
-def _of_kind(group: _PathMatches, format: TextFormat, storage_options: str) -> _PathMatches:
-    """Leave out files of another kind, unless a pattern asks for one ending, as ``*.txt`` does."""
-    has_ending = re.search(r"\.\w+(\?\w+=.*)?$", group.path)
-    if has_ending or len(group.files) < 2 or format.rows.kind not in _CHOSEN_KINDS:
+def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
+    """Leave out the files of a pattern that are of another kind."""
+    if len(group.files) < 2 or kind not in _CHOSEN_KINDS:
         return group
     from map_reduce.client.inputs.pattern_choice import choose_matches  # late: few jobs need it
 
-    storage = Storage(options=storage_options)
-    return replace(group, files=choose_matches(group.path, group.files, format, storage))
+    return replace(group, files=choose_matches(group.path, group.files, kind))
 
 
 def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:

@@ -97,12 +97,6 @@ def find_files(address: str, storage: Storage, *, as_tables: bool = False) -> Fo
     return _StoreSearch(store).matches(as_tables=as_tables)
 
 
-def read_head(file: StoredFile, storage: Storage, size: int) -> bytes:
-    """Return the first bytes of a file that is not empty. Raises InputError."""
-    store = open_store(file.address, file_status.storage_for(file, storage))
-    return store.head(min(size, file.size or size))
-
-
 def _in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
     if len(items) < 2:
         return list(map(function, items))
@@ -246,7 +240,10 @@ class _StoreSearch(_FileSearch):
         if file.size == 0:
             return b""
         try:
-            return read_head(file, self._store.storage, table_folders.MAGIC_BYTES)
+            store = open_store(file.address, file_status.storage_for(file, self._store.storage))
+            return store.head(
+                min(table_folders.MAGIC_BYTES, file.size or table_folders.MAGIC_BYTES)
+            )
         except InputError:
             return None
 
