@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,10 +12,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import openpyxl
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-FIRST, SECOND = "0e30224", "c681d26c"
+FIRST, SECOND, THIRD = "0e30224", "c681d26c", "f7770f3d"
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -152,6 +155,31 @@ reduce.prepare(pathlib.Path.cwd())
 print(reduce.begin()[0](b'"a"', [b"1", b"2"]), pathlib.Path("helper.py").exists())
 """
 
+CACHED_RUNS = """
+import os, warnings
+from map_reduce import Cache, Csv, Excel, Options, ServerInterface, reducers
+
+LOG = os.path.abspath("log")
+
+def logged(what, row):
+    with open(LOG, "a") as log:
+        print(what, ascii([*row.values()][0]), file=log)
+    return [*row.values()][0], 1
+
+options = Options(cache=Cache(version="1"))
+with ServerInterface("embedded", quiet=True) as server:
+    for data in Csv("plain.csv", "packed.gz"), Csv("sales.zip"), Csv("backup"), Excel("a.xlsx"):
+        with warnings.catch_warnings(record=True) as seen:
+            warnings.simplefilter("always")
+            job = server.startup(
+                data, lambda _, row: [logged("map", row)], reducers.sum, options=options
+            )
+            cities = sorted(job.result())
+        calls = server.read(data, options=options).map(lambda row: logged("call", row), retry=2)
+        assert sorted(dict(calls.reduce_by_key(reducers.sum).collect())) == cities
+        print(cities, any("README" in str(each.message) for each in seen))
+"""
+
 
 class Versions:
     """Runs Python with the code of a commit, or with this code, in one folder of a user."""
@@ -247,3 +275,30 @@ def test_a_data_folder_yields_its_exception_and_results(versions: Versions, comm
             "Refusal no number: two",
             "[('a', 'Word'), ('b', 'Word')]",
         ]
+
+
+def test_only_archives_and_workbooks_are_mapped_again(versions: Versions) -> None:
+    home, log = versions.home, versions.home / "log"
+    (home / "plain.csv").write_text("city\nBern\n")
+    (home / "packed.gz").write_bytes(gzip.compress(b"city\nGraz\n"))
+    (home / "sales").mkdir()
+    (home / "sales/README").write_text("Sales\nFree\n")
+    (home / "sales/a.csv").write_text("city\nRome\n")
+    shutil.make_archive(str(home / "sales"), "zip", home / "sales")
+    os.rename(shutil.make_archive(str(home / "backup"), "gztar", home / "sales"), home / "backup")
+    book = openpyxl.Workbook()
+    for cell in ("city", "Oslo", "A_x000D_B"):
+        book.active.append([cell])
+    book.save(home / "a.xlsx")
+    assert "['Free', 'Rome'] False" in versions.script(THIRD, CACHED_RUNS)
+
+    first = ["call 'A\\rB'", "map 'A\\rB'", "map 'Oslo'", "map 'Rome'", "map 'Rome'"]
+    for work in (first, []):
+        log.write_text("")
+        assert versions.script(None, CACHED_RUNS).splitlines() == [
+            "['Bern', 'Graz'] False",
+            "['Rome'] True",
+            "['Rome'] True",
+            "['A\\rB', 'Oslo'] False",
+        ]
+        assert sorted(log.read_text().splitlines()) == work

@@ -40,9 +40,11 @@ from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import line_ends
-from map_reduce.readers.split_reader import open_split
+from map_reduce.readers.split_reader import SplitStream, open_split
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
+from map_reduce.readers.storage.unpacking import has_members
+from map_reduce.readers.table_kinds import is_archive_name
 from map_reduce.server.configs import processors
 
 FIRST_PART_BYTES = 8 << 20
@@ -58,7 +60,7 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """A smaller file is hashed sooner than it is handed to a thread."""
 
-_SCAN_VERSION = 1
+_SCAN_VERSION = 2
 """Raise it when the same file would get another scan."""
 
 
@@ -72,6 +74,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
             its version; none if it has no reliable one.
         stamp: None for a remote file.
         changed_ns: its ctime, if any later change gets another one; else 0.
+        is_archive: whether it has members. Of a remote file, only the name is looked at.
     """
 
     size_bytes: int
@@ -79,6 +82,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
     digests: tuple[bytes, ...]
     stamp: FileStamp | None = None
     changed_ns: int = 0
+    is_archive: bool = False
 
 
 _encode = msgspec.msgpack.encode
@@ -196,7 +200,9 @@ class _Scanner:
                 parts = split_file(whole, file, [*_part_sizes(whole.end)])
                 file.check_unchanged(whole)  # the cuts are remembered for this version
         version = self._files.versions.get(address)
-        return FileScan(whole.end, tuple(parts), (version,) * len(parts) if version else ())
+        digests = (version,) * len(parts) if version else ()
+        is_archive = self._kind.is_text and is_archive_name(whole.path.partition("?")[0])
+        return FileScan(whole.end, tuple(parts), digests, is_archive=is_archive)
 
     def _scan_local(self, path: str) -> FileScan:
         now_ns = time.time_ns()
@@ -210,6 +216,7 @@ class _Scanner:
                 digests = [self._hash(file, whole, count=False)[0]] * len(parts)
             else:
                 parts, digests = self._hash_and_number(file, parts)
+            is_archive = self._kind.is_text and has_members(SplitStream(file, whole), path)
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_settled(before.st_ctime_ns, now_ns)
@@ -217,7 +224,7 @@ class _Scanner:
             and stamp == _stamp_of(path, after)  # no unfinished line was left out
         )
         changed_ns = before.st_ctime_ns if is_trusted else 0
-        return FileScan(whole.end, tuple(parts), tuple(digests), stamp, changed_ns)
+        return FileScan(whole.end, tuple(parts), tuple(digests), stamp, changed_ns, is_archive)
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]

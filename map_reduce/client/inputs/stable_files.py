@@ -34,6 +34,9 @@ GROUP_FILES_MAX = 256
 BLOCK_BYTES = 4 << 20
 """The size of blocks of text, for nodes that cannot open the files."""
 
+UNPACKING_VERSION = 2
+"""Raise it when the same archive or workbook would give other records or warnings."""
+
 
 class _Part(NamedTuple):
     """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none."""
@@ -97,6 +100,11 @@ def _describe_parts(scan: FileScan) -> Iterator[_Part]:
             parse_partition_columns(text.path, None, (), text.format.rows.texts)
             if kind.is_table
             else None,
+            *(
+                [UNPACKING_VERSION]
+                if scan.is_archive or text.format.rows.kind == "workbook"
+                else []
+            ),
         )
         stamp = None
         if scan.stamp is not None:

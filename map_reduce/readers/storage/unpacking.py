@@ -14,7 +14,7 @@ from typing import Any
 from map_reduce.errors import InputUnreadableError, MapReduceError, MapReduceWarning
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.decompressors import DECOMPRESSORS
-from map_reduce.readers.storage.streams import DeferredErrorStream, Stream
+from map_reduce.readers.storage.streams import DeferredErrorStream, PushbackStream, Stream
 
 HEAD_BYTES = 512
 """How many bytes from a file's beginning show how it is packed."""
@@ -91,6 +91,19 @@ def decompress(source: Any, packing: str, path: str) -> Stream:
             text can raise it too.
     """
     return _UnpackedStream(DECOMPRESSORS[packing](source, path), _DamageReporter(path, packing))
+
+
+def has_members(source: Stream, path: str) -> bool:
+    """Return whether a file is an archive, perhaps a compressed one. False if it is damaged."""
+    try:
+        head = source.read(HEAD_BYTES)
+        packing = detect_packing(head, path)
+        if packing in DECOMPRESSORS:
+            text = decompress(PushbackStream(head, source), packing, path)
+            packing = detect_packing(text.read(HEAD_BYTES), path)
+    except InputUnreadableError:
+        return False
+    return packing in ARCHIVE_READERS
 
 
 def open_members(source: Any, packing: str, path: str) -> Iterator[tuple[str, Stream | None]]:
