@@ -517,7 +517,9 @@ def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
     web.answers["logs/closed/"] = 403, b"", {}
     with pytest.warns(UserWarning, match="left out") as caught:
         assert values(web.address("logs/**/*.log")) == ["a"]
-    elsewhere, closed = (str(one.message) for one in caught if one.category is UserWarning)
+    elsewhere, closed = (
+        str(one.message) for one in caught if issubclass(one.category, UserWarning)
+    )
     assert "/old/b.log" in elsewhere
     assert "no access to" in closed
     web.page("logs/", '<a href="a.log?day=1"></a><a href="a.log?day=2"></a>')
