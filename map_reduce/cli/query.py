@@ -18,6 +18,7 @@ from map_reduce.cli import query_steps as steps
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
 from map_reduce.cli.functions import load_functions, load_record_function, split_reducers
 from map_reduce.cli.tables import Layout
+from map_reduce.cli.text_checks import TextChecks
 from map_reduce.errors import ConfigError, FunctionError, shortened
 from map_reduce.readers.table_kinds import format_of_name
 from map_reduce.reducers.quantiles import Quantile
@@ -68,6 +69,8 @@ class Query:
             notation = notation._replace(separator=self._map.separator)
             if self._map.is_number and not self._map.decimal:
                 self._map = self._map.with_decimal(notation.recognised)
+            if self._map.value is not None and not self._map.is_number:
+                self._check_rankings(self._map.value, notation)
         self._notation = notation
         self._filters = [
             load_record_function(text, "where", notation) for text in options.where or ()
@@ -210,7 +213,7 @@ class Query:
         return [
             name or self._options.reduce
             for name, part in self._reducers.items()
-            if part not in (None, reducers.count) and not (_calculates(part) or _compares(part))
+            if part not in (None, *_COUNTING) and not (_calculates(part) or _compares(part))
         ]
 
     @property
@@ -244,19 +247,44 @@ class Query:
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
-        reduce: Any = self._reduce
-        convert = self._choose_conversion()
+        convert = self._choose_conversion() if self._has_values_as_text else None
         counts = [name for name, part in self._reducers.items() if part in _COUNTING]
-        if convert and self._has_values_as_text:
-            text_reducer = max(self._text_reducers, key="count_distinct".__ne__, default="")
-            pairs = pairs.flat_map(steps.WithNumber(convert, self._counter_name, text_reducer))
-        elif counts and self._has_values_as_text and (self._map or self._value):
-            parts = dict(self._reducers)
+        wrapped: dict[str, Any] = {}
+        if convert:
+            keeps_text = reducers.count_distinct in self._reducers.values()
+            text_reducer = next(iter(self._text_reducers), "")
+            with_number = steps.WithNumber(convert, self._counter_name, text_reducer, keeps_text)
+            pairs = pairs.flat_map(with_number)
+            if keeps_text:
+                wrapped = {
+                    name: steps.OfHalf(part, int(part is reducers.count_distinct))
+                    for name, part in self._reducers.items()
+                }
+        elif self._has_values_as_text and (self._map or self._value):
             for name in counts:
                 counter_name = self._counter_name if name == counts[0] else ""
-                parts[name] = steps.CountOfPresent(parts[name], counter_name)
-            reduce = parts.get("") or reducers.as_reducer(parts)
-        return pairs.reduce_by_key(reduce, self.functions.get("combine"))
+                wrapped[name] = steps.CountOfPresent(self._reducers[name], counter_name)
+        results = pairs.reduce_by_key(self._reduce_with(wrapped), self.functions.get("combine"))
+        only_counts = wrapped and len(counts) == len(self._reducers)
+        return results.filter(steps.has_values) if only_counts and not self._is_total else results
+
+    def _reduce_with(self, wrapped: Mapping[str, Any]) -> Any:
+        """Return ``--reduce`` with these in place of its reducers of the same names."""
+        if not wrapped:
+            return self._reduce
+        return wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
+
+    def _check_rankings(self, field: int | str, notation: Notation) -> None:
+        """Let reducers such as ``max`` warn if they rank the numbers in this field as text."""
+        advice = f"For its numbers write number={field!r} in place of value={field!r}"
+        checks = TextChecks(f"--map {self._options.map!r}", notation.decimal or "", advice)
+        wrapped = {
+            name: steps.RankingOfTexts(part, checks)
+            for name, part in self._reducers.items()
+            if isinstance(part, reducers.Reducer) and _compares(part) and not _calculates(part)
+        }
+        if wrapped:
+            self._reduce = self.functions["reduce"] = self._reduce_with(wrapped)
 
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Apply ``--key`` and ``--value``."""
@@ -306,7 +334,8 @@ class Query:
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
-        if self._has_numbers_as_values and not self._text_reducers:
+        needs_text = self._text_reducers or reducers.count_distinct in self._reducers.values()
+        if self._has_numbers_as_values and not needs_text:
             numbers = maps.fields(key, self._notation.separator, number=value)
             return numbers.with_decimal(self._notation.decimal or self._notation.recognised)
         return maps.fields(key, self._notation.separator, value=value)

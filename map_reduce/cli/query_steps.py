@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.text_checks import MISSING, ZERO_PADDED
+from map_reduce.cli.text_checks import MISSING, ZERO_PADDED, TextChecks
 from map_reduce.counters import counter, origin
 from map_reduce.errors import shown
 from map_reduce.reducers import Reducer
-from map_reduce.reducers.batching import in_batches
+from map_reduce.reducers.batching import LazyValues, as_list, in_batches
 from map_reduce.util.user_warnings import warn
 
 NO_KEY = ()
@@ -130,23 +130,25 @@ class WithNumber:
     Attributes:
         counter_name: of the counter of missing values.
         text_reducer: a reducer that would get the unchanged values if it were alone.
+        keeps_text: whether the value is the number together with its text, for :class:`OfHalf`.
     """
 
     convert: Callable[[Any], Any]
     counter_name: str = WITHOUT_VALUE
     text_reducer: str = ""
+    keeps_text: bool = False
 
     def __call__(self, pair: Any) -> list[tuple[Any, Any]]:
         key, value = pair
         if _is_missing(value):
             counter(self.counter_name).add()
-            if self.text_reducer not in ("", "count_distinct"):
+            if self.text_reducer:
                 self._warn(f"does not get the missing value {shown(value)}")
             return []
         number = self.convert(value)
         if self.text_reducer and number is not value and ZERO_PADDED.match(value):
             self._warn(f"gets {shown(value)} as the number {number}")
-        return [(key, number)]
+        return [(key, (number, value) if self.keeps_text else number)]
 
     def _warn(self, seen: str) -> None:
         warn(
@@ -178,6 +180,57 @@ class CountOfPresent(Reducer):
         if self._counter_name and len(present) < len(values):
             counter(self._counter_name).add(len(values) - len(present))
         return self._count.combine(key, present)
+
+
+def has_values(pair: Any) -> bool:
+    """Return whether the counts of a key show a value that is not missing."""
+    return any(pair[1].values()) if isinstance(pair[1], dict) else bool(pair[1])
+
+
+class OfHalf(Reducer):
+    """One of several reducers, which gets the number (0) or the text (1) of each value."""
+
+    def __init__(self, reducer: Any, half: int) -> None:
+        super().__init__(repr(reducer))
+        self._reducer, self._half = reducer, half
+        self.combines = isinstance(reducer, Reducer) and reducer.combines
+
+    def __reduce__(self) -> Any:
+        return OfHalf, (self._reducer, self._half)
+
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
+        both = as_list(values)
+        own = LazyValues(lambda: (value[self._half] for value in both), len(both))
+        is_lazy = type(both) is not list and isinstance(self._reducer, Reducer)
+        return self._reducer(key, own if is_lazy else list(own))
+
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        return (self._reducer.combine(key, [value[self._half] for value in values]),) * 2
+
+
+class RankingOfTexts(Reducer):
+    """``max`` or a similar reducer, which warns if numbers would be in another order."""
+
+    def __init__(self, ranking: Reducer, checks: TextChecks) -> None:
+        super().__init__(ranking.name)
+        self._ranking, self._checks = ranking, checks
+
+    def __reduce__(self) -> Any:
+        return RankingOfTexts, (self._ranking, self._checks)
+
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
+        values = as_list(values)
+        for batch in in_batches(values):
+            self._check(batch)
+        return self._ranking(key, values)
+
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        self._check(values)
+        return self._ranking.combine(key, values)
+
+    def _check(self, values: Sequence[Any]) -> None:
+        if len(texts := {value for value in values if type(value) is str}) > 1:
+            self._checks.order({"min": min, "max": max}.get(self.name, sorted), texts)
 
 
 def _is_missing(value: Any) -> bool:

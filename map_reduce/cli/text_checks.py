@@ -41,10 +41,12 @@ class TextChecks:
     Attributes:
         where: the flag with its expression.
         mark: the decimal mark, if it is known.
+        advice: what the warning says to write.
     """
 
     where: str
     mark: str
+    advice: str = "Write num(…) around each field for its number, or str(…) if you mean the text"
 
     def add(self, left: Any, right: Any) -> Any:
         if type(left) is type(right) is str and any(self._readings((left, right))):
@@ -91,7 +93,7 @@ class TextChecks:
             for numbers in self._readings(texts) if texts else ():
                 as_text = numbers if function is sorted else numbers[-1 if function is max else 0]
                 if function(numbers) != as_text:
-                    self._warn(f"{function.__name__}() compares {shown(values)} as text")
+                    self._warn(f"{function.__name__}() compares {shown(texts)} as text")
         return result
 
     def _readings(self, values: Sequence[Any]) -> Iterator[list[Any]]:
@@ -111,5 +113,4 @@ class TextChecks:
                 yield [one[mark] if isinstance(one, dict) else one for one in readings]
 
     def _warn(self, seen: str) -> None:
-        advice = "Write num(…) around each field for its number, or str(…) if you mean the text"
-        warn(f"{self.where}: {seen}. {advice}", subject=self.where)
+        warn(f"{self.where}: {seen}. {self.advice}", subject=self.where)

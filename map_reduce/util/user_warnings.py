@@ -133,7 +133,7 @@ def raise_warning(text: str) -> None:
     depth, frame = 1, sys._getframe()
     while frame.f_back is not None and (
         frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
-        or frame.f_globals.get("__name__") == "contextlib"
+        or frame.f_globals.get("__name__", "").partition(".")[0] in ("contextlib", "asyncio")
     ):
         depth, frame = depth + 1, frame.f_back
     warnings.warn(text, MapReduceWarning, stacklevel=depth)

@@ -114,6 +114,7 @@ def _files(tmp_path, monkeypatch):
     Path("seats.csv").write_text("Line,row,line no,time,n\nA,1,7,am,9\nA,2,7,am,5\nB,2,8,pm,10\n")
     Path("seats.jsonl").write_text('{"n": 1, "line": "A"}\n')
     Path("gaps.csv").write_text("k,n\na,\na,007\na,NA\na,5\na,5\n")
+    Path("keys.csv").write_text("k,n\na,1\na,1.0\nb,\nb,NA\n")
     Path("prose.txt").write_text("a line of text\nline\n")
 
 
@@ -136,9 +137,22 @@ def _files(tmp_path, monkeypatch):
         ("seats.csv --key time --value n --reduce last --top 1", "pm\t10\n", ""),
         ("gaps.csv --value n --reduce count", "3\n", "without a value in 'n': 2\n"),
         ("gaps.csv --value n --reduce count,count_distinct", "3\t2\n", "in 'n': 2\n"),
-        ("gaps.csv --value n --reduce count,count_distinct,max", "3\t2\t7\n", "'007' as the"),
+        ("gaps.csv --value n --reduce count,count_distinct,max", "3\t2\t7\n", "in 'n': 2\n"),
+        ("keys.csv --key k --value n --reduce count_distinct", "a\t2\n", "in 'n': 2\n"),
+        ("keys.csv --key k --value n --reduce count_distinct,sum", "a\t2\t2.0\n", "in 'n': 2\n"),
+        ("keys.csv --value n --reduce 'p50,count_distinct,len(values)'", "1.0\t2\t2\n", "'n': 2\n"),
+        (
+            'seats.csv --map \'fields("row", value="n")\' --reduce max --sort',
+            "1\t9\n2\t5\n",
+            "number=",
+        ),
+        (
+            'seats.csv --map \'fields("time", value="n")\' --reduce max --sort',
+            "am\t9\npm\t10\n",
+            "",
+        ),
         ('gaps.csv --map \'row["k"], row["n"]\' --reduce count', "a\t3\n", "a value: 2\n"),
-        ("gaps.csv --key n --value n --reduce count --sort --head 1", "\t0\n", "in 'n': 2\n"),
+        ("gaps.csv --key n --value n --reduce count --sort --head 1", "007\t1\n", "in 'n': 2\n"),
         ("gaps.csv --value n --reduce 'first,count,len(values)'", "\t3\t5\n", "in 'n': 2\n"),
         ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not get the missing"),
     ],

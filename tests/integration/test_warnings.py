@@ -31,6 +31,10 @@ async def awaited(job):
     return await job
 
 
+async def gathered(job):
+    return await asyncio.gather(job)
+
+
 PIPELINE_ACTIONS = {
     "collect": lambda items, folder: items.collect(),
     "iterate": lambda items, folder: list(items),
@@ -42,6 +46,7 @@ PIPELINE_ACTIONS = {
     "to_arrow": lambda items, folder: items.to_arrow(),
     "save": lambda items, folder: items.save(folder),
     "await": lambda items, folder: asyncio.run(awaited(items.start())),
+    "gather": lambda items, folder: asyncio.run(gathered(items.start())),
 }
 
 JOB_ACTIONS = {
@@ -107,7 +112,8 @@ def test_if_everything_has_failed_that_is_said_first(server):
     no_keys = job(lambda number, text: [(text, text)], lambda key, texts: int(key))
     assert only_warning(no_keys).startswith("every key that was tried has failed: 2 keys were")
     filtered = texts.filter(lambda text: text == "a").map(int)
-    assert only_warning(filtered.collect).startswith("every record has failed or given no item")
+    for run in (filtered.collect, job(lambda n, text: to_pair(n, text) if n else [], reducers.sum)):
+        assert only_warning(run).startswith("every record has failed or given no item")
 
 
 def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(server):

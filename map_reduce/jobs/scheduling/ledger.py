@@ -241,9 +241,7 @@ class Ledger:
             return replace(tally, total_loss="keys")
         if records_skipped and records_skipped >= self.records:
             return replace(tally, total_loss="records")
-        return (
-            replace(tally, total_loss="items") if records_skipped and self.stage.number else tally
-        )
+        return replace(tally, total_loss="items") if records_skipped else tally
 
     def size_bytes(self, task: Task) -> int:
         """How many bytes an attempt at the task reads."""
