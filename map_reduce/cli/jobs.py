@@ -59,6 +59,8 @@ def fetch_results(options: argparse.Namespace) -> int:
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)
     with plain_warnings(), _open_results(options.address, options.certs_folder, options.job) as job:
+        if options.bad_records is not None:  # first, because "| head" ends the command
+            job.save_bad_records(options.bad_records)
         if options.output is None:
             layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
             Printer(style, layout, options.top).print(job.stream())
@@ -72,8 +74,6 @@ def fetch_results(options: argparse.Namespace) -> int:
                 "whose items have no keys. Fetch it without --by"
             )
         write_summary(job, sys.stderr)
-        if options.bad_records is not None:
-            job.save_bad_records(options.bad_records)
     return 0
 
 

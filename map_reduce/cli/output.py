@@ -22,6 +22,7 @@ from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
+from map_reduce.util.user_warnings import logged_warnings
 from map_reduce.writers.formats import (
     Header,
     check_format,
@@ -120,6 +121,7 @@ class Printer:
         else:
             write_results(results, out, as_json=style == "json")
 
+    @logged_warnings(raises=True)  # one warning for all batches
     def _rank(self, pairs: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
         if not self.ranks_first:
             return largest(pairs, count)
@@ -198,8 +200,17 @@ def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
             raise OutputError(
                 f"--top: the results cannot be ranked: {error}. Run it without --top"
             ) from error
+        if ordered and type(ordered[0][1]) is str:
+            _warn_of_numerals([value for _, value in ordered])
         best = (ordered + nans + nones)[:count]
     return best
+
+
+def _warn_of_numerals(texts: list[str]) -> None:
+    from map_reduce.cli.text_checks import TextChecks  # late: most results are numbers
+
+    advice = "Make the values numbers, as fields(1, number=2) and float(…) do"
+    TextChecks("--top", "", advice).order(sorted, texts)
 
 
 def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: bool) -> None:

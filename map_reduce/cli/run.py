@@ -200,6 +200,8 @@ def _follow(
     if not server.is_embedded:
         write_job_started(job, flags, sys.stderr)
     try:
+        if options.bad_records is not None:  # first, because "| head" ends the command
+            job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
             first = list(islice(results, 1)) or query.results_of_no_records()
@@ -215,8 +217,6 @@ def _follow(
             write_next_steps(job, flags, sys.stderr)
         return EXIT_FAILED
     write_summary(job, sys.stderr)
-    if options.bad_records is not None:
-        job.save_bad_records(options.bad_records)
     if options.profile:
         print(job.explain(), file=sys.stderr)
     if options.head is not None:

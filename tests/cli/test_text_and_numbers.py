@@ -154,6 +154,11 @@ def _files(tmp_path, monkeypatch):
         ('gaps.csv --map \'row["k"], row["n"]\' --reduce count', "a\t3\n", "a value: 2\n"),
         ("gaps.csv --key n --value n --reduce count --sort --head 1", "007\t1\n", "in 'n': 2\n"),
         ("gaps.csv --value n --reduce 'first,count,len(values)'", "\t3\t5\n", "in 'n': 2\n"),
+        (
+            'seats.csv --map \'fields("time", value="n")\' --reduce first --top 1',
+            "am\t9\n",
+            "--top: ",
+        ),
         ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not get the missing"),
     ],
 )
