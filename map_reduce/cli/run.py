@@ -56,6 +56,8 @@ def run_job(options: argparse.Namespace) -> int:
                 "the cache cannot see what a shell command depends on, so it does not work with "
                 "--mapper, --combiner and --reducer; leave out the flags of the cache, or use --map"
             )
+        if options.seed is not None:
+            raise ConfigError("--seed does not reach shell commands; leave it out, or use --map")
         if _limits_calls(options):
             raise ConfigError(
                 "a shell command gets all records of a task, so --concurrency, --rate, --retry and "
@@ -87,6 +89,7 @@ def run_job(options: argparse.Namespace) -> int:
         on_package_mismatch=options.on_package_mismatch or "warn",
         backups=False if options.no_backups else None,
         profile=options.profile,
+        seed=options.seed,
         cache=cache or False,
         **(limits if query.is_plain_job else {}),
     )
@@ -200,6 +203,8 @@ def _follow(
     if not server.is_embedded:
         write_job_started(job, flags, sys.stderr)
     try:
+        if options.bad_records is not None:  # first, because "| head" ends the command
+            job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
             first = list(islice(results, 1)) or query.results_of_no_records()
@@ -215,8 +220,6 @@ def _follow(
             write_next_steps(job, flags, sys.stderr)
         return EXIT_FAILED
     write_summary(job, sys.stderr)
-    if options.bad_records is not None:
-        job.save_bad_records(options.bad_records)
     if options.profile:
         print(job.explain(), file=sys.stderr)
     if options.head is not None:

@@ -107,6 +107,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
     PROCESS.variables = {} if bundle.is_private else bundle.variables
     if (stamp := bundle.settings.get("folder")) is not None:  # earlier releases send none
         _enter_folder(stamp)
+    PROCESS.generator_notes = bundle.settings.get("generators", ())
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
     for file, pieces in bundle.lines.items():
