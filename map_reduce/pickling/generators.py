@@ -20,6 +20,8 @@ from map_reduce.pickling.introspection import global_names, owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class, is_user_module
 from map_reduce.pickling.process_state import PROCESS
 
+_CONTAINERS = frozenset((list, tuple, dict, set))
+
 _RUNNING_CODE = (types.FrameType, types.GeneratorType, types.CoroutineType, types.TracebackType)
 
 _WORDS, _OFFSET, _MASK = 624, 397, 0xFFFFFFFF
@@ -68,7 +70,7 @@ def find_generators(root: Any) -> list[Carried]:
             continue
         seen[id(value)] = value
         if not issubclass(type(value), kinds):
-            parts = [*filter(gc.is_tracked, _list_parts(value))]
+            parts = [*filter(_can_lead_on, _list_parts(value))]
             kinds = _list_types()  # a module of the user can have imported NumPy
             is_table = type(value) is list or (
                 type(value) is dict and not all(type(key) is str for key in value)
@@ -78,6 +80,13 @@ def find_generators(root: Any) -> list[Carried]:
         elif not isinstance(value, random.SystemRandom):
             found.append(Carried(value, is_one_of_many))
     return found
+
+
+def _can_lead_on(value: Any) -> bool:
+    """False for numbers, texts and flat rows of them, which are most of a large table."""
+    if type(value) in _CONTAINERS:
+        return any(map(gc.is_tracked, gc.get_referents(value)))
+    return gc.is_tracked(value)
 
 
 def _list_parts(value: Any) -> Iterable[Any]:
