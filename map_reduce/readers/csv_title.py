@@ -70,6 +70,10 @@ class _Row(NamedTuple):
         return _LABEL.match(self.cells[0]) is not None
 
     @property
+    def is_marked(self) -> bool:
+        return self.is_comment or self.is_label
+
+    @property
     def has_year(self) -> bool:
         return any(map(_YEAR.search, self.cells))
 
@@ -86,6 +90,18 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
         return min(map(_find_names, regular), key=lambda title: title.lines)
     titles = [title for title in map(_find_names, tables) if title.lines]
     return min(titles, key=lambda title: title.lines, default=Title())
+
+
+def may_be_data(above: Sequence[list[str]], names: list[str], is_apart: bool) -> bool:
+    """Whether the supposed title and names of a sheet can be the beginning of one table.
+
+    The lists have the filled cells of a row each. ``is_apart`` says that an empty row precedes the
+    names.
+    """
+    *title, last = (_Row(0, cells, len(cells), False) for cells in (*above, names))
+    wide = [row for row in title if len(row.cells) > 1]
+    has_names = any(not (row.is_marked or row.has_figure) for row in wide)
+    return (has_names and last.has_figure) or _has_table(wide, last, is_apart)
 
 
 def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
@@ -148,13 +164,12 @@ def _can_name(names: _Row, below: list[_Row]) -> bool:
 
 def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
     """Whether some of the rows above the names can be a table, such as one that gained a column."""
-    rows = (
-        row
-        for row in above
-        if not (row.is_comment or row.is_label or (row.is_prose and not names.is_prose))
-    )
-    for cells, group in groupby(rows, key=lambda row: len(row.cells)):
+    for cells, group in groupby(above, key=lambda row: len(row.cells)):
         run = [*group]
+        may_be_prose = len(run) <= HEADING_LINES_MAX and not names.is_prose
+        remarks = [row.is_marked or (row.is_prose and may_be_prose) for row in run]
+        if cells == 1 or remarks[0]:  # below a row of names, a row such as "#tag,5" is data
+            run = [row for row, is_remark in zip(run, remarks, strict=True) if not is_remark]
         words = [row.cells[0] for row in run if not row.is_phrase]
         if cells > 1:
             is_table = len(run) > 1 and not (is_apart and _are_settings(run, names))
@@ -183,8 +198,9 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
         for row in above
         if len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below)
     ]
-    unmarked = [row for row in above if not (row.is_comment or row.is_label)]
-    is_clear = not unmarked or (is_apart and sum(len(row.cells) > 1 for row in unmarked) < 2)
+    unmarked = [row for row in above if not row.is_marked]
+    is_heading = all(len(row.cells) == 1 or (is_apart and row.is_prose) for row in unmarked)
+    is_clear = not unmarked or (is_apart and is_heading)
     if is_clear and not rivals and names.cells[0].strip():
         return Title(names.line)
     if _is_repeated(names, below):
@@ -192,7 +208,7 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
     for row in above:
         is_prose = row.is_prose and not names.is_prose
         if row in rivals:  # it can name the columns as well
-            is_remark = is_prose or (is_apart and (row.is_label or row.has_figure))
+            is_remark = is_prose or (is_apart and (row.cells[0][-1:] == ":" or row.has_figure))
             is_set_off = is_apart or row.is_comment or row.has_year
             if not (is_remark and is_set_off and stands_out):
                 is_doubtful = (is_remark or row.is_comment) and (is_apart or stands_out)
@@ -205,7 +221,10 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
                 is_title = is_set_off and (stands_out or (is_apart and names.cells[0] != ""))
             if not is_title:
                 return Title()
-    is_sure = not rivals and (is_clear or (stands_out and len(unmarked) == 1))
+    is_short = len(unmarked) == 1 and len(above) <= HEADING_LINES_MAX
+    is_sure = not rivals and (
+        is_clear or (is_heading and is_short and stands_out and not names.is_prose)
+    )
     return Title(names.line, None if is_sure else 0)
 
 

@@ -302,13 +302,12 @@ def has_values_without_lines(beginning: str) -> bool:
     text = beginning.lstrip(" \t\r\n\ufeff\x1e")
     if not text.startswith("{"):
         return False
-    is_indented = re.match(r"\{\s*\n\s*\"", text) is not None
     try:
         _, end = _decode(text)
     except json.JSONDecodeError as error:  # it can be longer than the beginning
         is_cut = error.msg.startswith("Unterminated") or error.pos + CUT_OFF_CHARACTERS > len(text)
-        return is_cut and is_indented
+        return is_cut and re.match(r"\{\s*\n\s*\"", text) is not None
     except (RecursionError, ValueError):
         return False
     is_odd = "\n" in text[:end] or text[end:].lstrip(" \t").startswith("{")
-    return is_odd and (is_indented or not has_object_lines(text))
+    return is_odd and not has_object_lines(text)

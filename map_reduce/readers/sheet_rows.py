@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.csv_title import may_be_data
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
 from map_reduce.readers.workbooks import Sheet
@@ -113,6 +114,8 @@ class _SheetText(ConvertedText):
             self.columns = dict(enumerate(wanted.columns, first_column))
         elif sample:
             titles = _count_title_rows(sample) if wanted.skip < 0 else 0
+            if titles:
+                _check_title(sample[: titles + 1], self._where)
             (number, self._names), *sample = sample[titles:]
             where = f"row {number + 1} of {self._where}"
             self.columns = _name_columns(self._names, sample, where)
@@ -196,6 +199,17 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
                 return later
             break
     return index if any(isinstance(cell, str) for cell in sample[index][1].values()) else 0
+
+
+def _check_title(rows: list[NumberedRow], where: str) -> None:
+    """Refuse to leave out the rows above the last of these if they can be data."""
+    *above, names = ([str(cell) for cell in row.values() if _is_filled(cell)] for _, row in rows)
+    first, last = rows[0][0], rows[-1][0]
+    if may_be_data(above, names, is_apart=last > rows[-2][0] + 1):
+        raise InputUnreadableError(
+            f"row {first + 1} or row {last + 1} of {where} can name the columns. Pass "
+            f"Excel(…, skip_lines={first}) for the first, or skip_lines={last} for the second"
+        )
 
 
 def _name_columns(names: dict[int, Any], below: list[NumberedRow], where: str) -> dict[int, str]:

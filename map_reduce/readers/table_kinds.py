@@ -83,7 +83,8 @@ def has_object_lines(beginning: str) -> bool:
     """
     lines = re.split("[\r\n]+", beginning, maxsplit=LINES_COMPARED)[1:LINES_COMPARED]
     others = [line for line in lines if line.strip()]
-    return 2 * sum(map(_is_object, others)) > len(others)
+    commas = sum(line.strip() == "," for line in others)
+    return 2 * (sum(map(_is_object, others)) - commas) > len(others)
 
 
 def _is_object(line: str) -> bool:

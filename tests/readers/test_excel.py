@@ -60,6 +60,21 @@ def test_layouts(path, rows):
     assert read(path) == ROWS
 
 
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [ROME[:2], OSLO, ["Bern", "soon", "a", "b", "c"]],
+        [ROME[:2], OSLO, [], ["Bern", "soon", "a", "b", "c"]],
+        [["Bern", 3, "a", "b", "c"]],
+    ],
+)
+def test_a_table_that_gains_columns_is_no_title(path, rows):
+    save(path, Sales=[NAMES[:2], *rows, *[["Graz", 1, "x", "y", "z"]] * 20])
+    with pytest.raises(InputUnreadableError, match=rf"skip_lines=0.*skip_lines={len(rows)}"):
+        read(path)
+    assert len(read(path, skip_lines=0)) == 20 + sum(map(bool, rows))
+
+
 def test_rows_keep_their_numbers(path):
     save(path, Sales=[["Sales"], NAMES, ROME, [], OSLO])
     assert records(Excel(path), path.parent) == [(2, ROWS[0]), (4, ROWS[1])]

@@ -41,6 +41,7 @@ def rows(path):
         "item, kg\nnut,NA\nbolt,1\nnail,2\n",
         "item, kg\nnut,n/a\nbolt,1\nnail,2\n",
         "item, kg\nnut,soon\nbolt,1\nnut,2\n",
+        "Q1: item,Q2: kg\n\nnut,soon\nbolt,1\n",
         "# item, kg\nnut,?\nbolt,1\nnail,2\n",
         "item, kind\n\nnut,iron\n\nbolt,zinc\n\nnail,tin\n",
     ],
@@ -57,6 +58,9 @@ def test_names_that_fit_are_the_names(save, text):
         "item,kg\nnut,1\nbolt,2\n\n",
         "item, shop\nnut,north\nbolt,south\n",
         "item,shop\n",
+        "item, shop\n" + "nut, north\n" * 5,
+        "tag,n\n#nut,1\n#bolt,2\n#pin,3\n\n",
+        "event,level\nerror: no nut,high\nerror: no bolt,low\n\n",
         "item\nnut\nbolt\n",
         "item name\nlong nut\nshort nut\nold bolt\n",
     ],
@@ -78,6 +82,10 @@ def test_a_damaged_row_does_not_let_another_separator_find_a_title(save):
         ("item, kg\nnut,soon\nbolt,1\n", {"item": "nut", "kg": "soon"}, 0),
         ("Stock, May\n\nitem,kg\nbolt,1\n", {"item": "bolt", "kg": "1"}, 2),
         ("Shop,north\nDay,1.5.\n\nitem,kg,n\nnut,1,2\n", {"item": "nut", "kg": "1", "n": "2"}, 3),
+        ("Shop,north\n\nitem,kg,n\nnut,1,2\n", {"item": "nut", "kg": "1", "n": "2"}, 2),
+        ("Stock, May\nitem,kg,n\nnut,1,2\n", {"item": "nut", "kg": "1", "n": "2"}, 1),
+        ("Stock\nitem, kg\nnut, 1\n", {"item": "nut", "kg": "1"}, 1),
+        ("Log\n" + "error: full\n" * 5 + "item,kg\nnut,1\n", {"item": "nut", "kg": "1"}, 6),
         ("Our stock\nitem,shop\nbolt,east\n", {"item": "bolt", "shop": "east"}, 1),
     ],
 )
@@ -125,8 +133,16 @@ def table(separator, *cells, other="1"):
         ([table(";", *["1.250", "7,5"] * 20, "7.5")], ","),
         ([table(";", "1.250", "2.500", "7,5"), table(";", "7,5")], ","),
         ([table(",", "7", "1,5")], EITHER),
+        ([table(";", *["1.250"] * 20, *["1,5"] * 3)], EITHER),
+        ([table(";", *["1,250"] * 20, *["1.5"] * 3)], EITHER),
+        ([table(";", *["1.250"] * 5, "1,5")] * 5, EITHER),
+        ([table(";", *["1.250"] * 20, "1,5"), table(";", *["7,5"] * 20)], EITHER),
+        ([table(",", *["1.250"] * 20, "1,5"), table(",", *["7,5"] * 40)], EITHER),
+        ([table(";", *["1.250"] * 20) + "nut;1;0,25\n" * 2], EITHER),
+        ([table(";", *["1.250"] * 20, other="01,02")], EITHER),
+        ([table(";", *["1,250"] * 20, other="24.12")], EITHER),
     ],
-    ids=range(15),
+    ids=range(23),
 )
 def test_the_mark_needs_the_evidence_of_the_column(save, texts, mark):
     files = Csv(*(save(text, f"{number}.csv") for number, text in enumerate(texts)))
@@ -140,13 +156,19 @@ def test_one_cell_against_one_cell_causes_a_warning(save):
         }
 
 
-@pytest.mark.parametrize("first", ['{"n": 0}{"n": 0}', '{"n":\n0}', "{", '[{"n": 0}]}', 'n": 0}'])
+@pytest.mark.parametrize(
+    "first", ['{"n": 0}{"n": 0}', '{"n":\n0}', '{\n"n": 0}', "{", '[{"n": 0}]}', 'n": 0}']
+)
 def test_json_lines_stay_lines_after_a_damaged_first_one(save, first):
     text = "\n".join([first, '{"n": 1}', '{"n', *(json.dumps({"n": n}) for n in range(2, 9))])
     assert {format_of_text(text, name, ["n"]) for name in ("a", "a.json")} == {"jsonl"}
     splits = plan_file_splits(describe_input(JsonLines(save(text))), 1).splits
     found = records_of(((split, None) for split in splits), keep_bad=True)
     assert [value["n"] for _, value in found if type(value) is dict] == [*range(1, 9)]
+
+
+def test_an_array_with_commas_on_lines_of_their_own_is_an_array():
+    assert format_of_text("[\n" + "\n,\n".join(['{"n": 1}'] * 60) + "\n]", "a.json") == "json"
 
 
 def test_the_rest_of_a_file_is_not_left_out_in_silence(save):

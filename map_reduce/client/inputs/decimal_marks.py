@@ -17,7 +17,7 @@ from map_reduce.util.written_numbers import EITHER, UNKNOWN, read_both_ways
 
 STRAY_SHARE_MAX = 0.1
 
-_LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d")
+_LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d|0\d+,\d+")
 """Texts such as ``1,2``, which can be two whole numbers as well."""
 
 
@@ -76,7 +76,7 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
         marks.add(mark := _choose_for_column(joined))
         for column in alike if len(alike) > 1 else ():  # no file is forced to follow the others
             signs = count_signs(column.texts)
-            if signs.doubtful and not (signs.commas if mark == "," else signs.points):
+            if not _is_enough(signs.commas if mark == "," else signs.points, signs.doubtful):
                 marks.add(_choose_for_column(column))
     known = {mark for mark in marks if mark is not None}
     if known == {".", UNKNOWN}:
@@ -87,6 +87,11 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
 def _is_stray(cells: int, others: int) -> bool:
     """Whether these cells are too few to count against the others."""
     return cells < others and (cells <= 1 or cells < STRAY_SHARE_MAX * others)
+
+
+def _is_enough(cells: int, doubtful: int) -> bool:
+    """Whether these cells, which show a mark, are enough to decide about the doubtful ones."""
+    return 2 * cells >= doubtful
 
 
 def _choose_for_column(column: ColumnSample) -> str | None:
@@ -100,7 +105,11 @@ def _choose_for_column(column: ColumnSample) -> str | None:
             return ","
         return EITHER if commas or column.has_semicolons else None
     has_few_commas = _is_stray(commas, points + plain)
-    if points and has_few_commas and not _is_stray(points, signs.doubtful_commas):
+    if column.has_semicolons:  # there, 1,250 usually has a decimal comma
+        has_points = _is_enough(points, signs.doubtful_commas)
+    else:
+        has_points = not _is_stray(points, signs.doubtful_commas)
+    if points and has_few_commas and has_points:
         return "."
     unread = commas + signs.doubtful - plain
     if plain and not column.has_semicolons and (unread <= 1 or _is_stray(unread, points + plain)):
@@ -108,7 +117,7 @@ def _choose_for_column(column: ColumnSample) -> str | None:
     if (
         commas >= min(2, signs.doubtful)
         and _is_stray(points, commas)
-        and not _is_stray(commas, signs.doubtful_points)
+        and _is_enough(commas, signs.doubtful_points)
         and (column.has_semicolons or commas >= plain)
     ):
         return _use_commas(commas, signs)
@@ -122,10 +131,12 @@ def _choose_by_others(column: ColumnSample, own: Signs) -> str:
     if own.plain:
         texts = Counter({text: n for text, n in texts.items() if not _LIST.fullmatch(text.strip())})
     others = count_signs(texts)
-    if others.points >= needed and _is_stray(others.commas, others.points) and own.commas <= 1:
+    has_points = others.points >= needed and _is_stray(others.commas, others.points)
+    if has_points and own.commas <= 1 and not (column.has_semicolons and own.doubtful_commas):
         return "."
     has_commas = others.commas >= needed and _is_stray(others.points, others.commas)
-    if has_commas and column.has_semicolons and not own.points:
+    is_enough = _is_enough(others.commas, own.doubtful_points)
+    if has_commas and is_enough and column.has_semicolons and not own.points:
         return _use_commas(others.commas, own)
     return EITHER
 
