@@ -132,6 +132,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     title: str = ""  # the name with the input and the script (``client/titles.py``)
     warnings: tuple[tuple[str, str], ...] = ()  # from the submission, as in ``Tally``
     dataset: tuple[Split, ...] | None = None  # of the dataset that the job owns; for clients
+    input_ends: tuple[Count, ...] = ()  # of a job with a seed: the index after each input's splits
 
 
 class SubmitJob(ClientRequest, frozen=True):

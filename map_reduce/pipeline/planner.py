@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import count
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -99,7 +100,8 @@ class _Planner:
         self._is_cached = is_cached
         self._stages: list[PlannedStage] = []
         self._sources: dict[steps.SourceFacts, int] = {}
-        self._functions = 0  # how many labels were made
+        self._labels = count(1)
+        self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
         self._numbers: dict[steps.Step, int] = {}
         ordered = steps.in_running_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
@@ -138,7 +140,8 @@ class _Planner:
         if isinstance(step, steps.ReadStep):
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
             return _Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
-        self._numbers[step] = len(self._numbers) + 1
+        if step.name != steps.HELPER:
+            self._numbers[step] = len(self._numbers) + 1
         flow = inputs[0]
         match step:
             case steps.ItemStep():
@@ -170,11 +173,11 @@ class _Planner:
         operation = step.operation
         if isinstance(operation, plan.CallItems):
             return self._add(self._store_for_calls(flow, step, operation), step, operation)
+        if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
+            flow = self._add_stage(flow._replace(names=(*flow.names, step.name)), plan.StoreItems())
         if isinstance(operation, plan.SampleItems):
-            # A sample goes by the places of items, which the results of a batch do not have.
-            flow = self._store(flow) if flow.follows_batch else flow
             operation = replace(operation, depth=flow.samples)
-            return self._add(flow._replace(samples=flow.samples + 1), step, operation)
+            flow = flow._replace(samples=flow.samples + 1)
         if flow.is_fresh_group and not isinstance(operation, plan.MapBatches):
             return self._add_to_group(flow, step, operation)
         return self._add(flow, step, operation)
@@ -269,10 +272,8 @@ class _Planner:
 
     def _label(self, value: _Labelled, step: steps.Step) -> _Labelled:
         number = f"step {self._numbers[step]}, " if step in self._numbers else ""
-        self._functions += 1
-        return replace(
-            value, label=StepLabel(self._functions, f"{number}{step.name} at {step.place}")
-        )
+        label = next(self._helper_labels if step.name == steps.HELPER else self._labels)
+        return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
 
 
 def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
@@ -343,4 +344,5 @@ def _has_batches(feed: Feed) -> bool:
 
 
 def _name(*names: str) -> str:
-    return shortened(redact_links(", ".join(names)), NAME_CHARACTERS_MAX)
+    shown = [name for name in names if name != steps.HELPER] or names[:1]
+    return shortened(redact_links(", ".join(shown)), NAME_CHARACTERS_MAX)

@@ -94,6 +94,7 @@ class Ledger:
         splits = spec.splits
         self.bounds = spec.bounds
         self.partitions = spec.partitions
+        self._input_ends = spec.input_ends
         self._splits = splits
         self._cache = None if spec.cache is None else StageCache(spec, self.stage)
         self.maps = [
@@ -218,11 +219,12 @@ class Ledger:
             return ReduceWork.of(task.first, task.last, self.partitions, sources)
         assert isinstance(task, MapTask)
         split = self._splits[task.index]
+        input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
         if self.is_single:
-            return WholeWork(split, patience_s, self.partitions)
+            return WholeWork(split, patience_s, self.partitions, input_)
         part = task.first, task.last, patience_s, task.settled
-        input_ = bisect_right(self.stage.input_ends, task.index)
-        cache = None if self._cache is None else self._cache.work(task, input_)
+        feed = input_ if self.stage.input_ends else 0  # a job's inputs are one feed of the cache
+        cache = None if self._cache is None else self._cache.work(task, feed)
         return MapWork(split, self.partitions, self.bounds, *part, input_, cache)
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:
@@ -241,9 +243,7 @@ class Ledger:
             return replace(tally, total_loss="keys")
         if records_skipped and records_skipped >= self.records:
             return replace(tally, total_loss="records")
-        return (
-            replace(tally, total_loss="items") if records_skipped and self.stage.number else tally
-        )
+        return replace(tally, total_loss="items") if records_skipped else tally
 
     def size_bytes(self, task: Task) -> int:
         """How many bytes an attempt at the task reads."""
