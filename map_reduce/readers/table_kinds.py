@@ -83,7 +83,7 @@ def has_object_lines(beginning: str) -> bool:
     """
     lines = re.split("[\r\n]+", beginning, maxsplit=LINES_COMPARED)[1:LINES_COMPARED]
     others = [line for line in lines if line.strip()]
-    commas = sum(line.strip() == "," for line in others)
+    commas = [line.strip() for line in others].count(",")
     return 2 * (sum(map(_is_object, others)) - commas) > len(others)
 
 
