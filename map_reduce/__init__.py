@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from map_reduce import maps, reducers
     from map_reduce.calls import Retry
     from map_reduce.client.handle import JobHandle
+    from map_reduce.client.pipeline.collection import Pipeline
+    from map_reduce.client.pipeline.handle import PipelineHandle
     from map_reduce.client.server_interface import ServerInterface
     from map_reduce.counters import counter, origin
     from map_reduce.files import (
@@ -35,8 +37,6 @@ if TYPE_CHECKING:
     )
     from map_reduce.job import Cache, Job, Options, Skip
     from map_reduce.pickling.skipped_records import SkippedRecord
-    from map_reduce.pipeline.collection import Pipeline
-    from map_reduce.pipeline.handle import PipelineHandle
     from map_reduce.workers.per_worker import per_worker
 
 __all__ = [
@@ -73,8 +73,8 @@ _HOMES = {
     "counters": ("counter", "origin"),
     "job": ("Cache", "Job", "Options", "Skip"),
     "pickling.skipped_records": ("SkippedRecord",),
-    "pipeline.collection": ("Pipeline",),
-    "pipeline.handle": ("PipelineHandle",),
+    "client.pipeline.collection": ("Pipeline",),
+    "client.pipeline.handle": ("PipelineHandle",),
     "workers.per_worker": ("per_worker",),
 }
 """The modules of names that are not in :mod:`map_reduce.files`."""

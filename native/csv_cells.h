@@ -3,7 +3,7 @@
  *     CsvText text = {.at = data, .end = data + length, .separator = ',', .is_quoted = 1};
  *     while (text.at < text.end && csv_next_row(&text, cells, columns) == columns) { ... }
  *
- * A row is plain if Python's csv module gives the same cells, and readers/csv_rows.py has no rule for it:
+ * A row is plain if Python's csv module gives the same cells, and readers/csv/rows.py has no rule for it:
  *
  * - It is one line, which ends with LF, with CR LF, or with the text. It contains no other CR, and no NUL.
  * - It does not begin with a byte-order mark, and at least one cell is not empty.

@@ -29,7 +29,7 @@ from typing import NamedTuple
 import psutil
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.inputs import item_splits
+from map_reduce.client.inputs.items import item_splits
 from map_reduce.session.local_cluster import LocalCluster
 
 NODES = 3

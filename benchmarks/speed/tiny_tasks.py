@@ -23,7 +23,7 @@ from typing import NamedTuple
 import psutil
 
 from map_reduce import ServerInterface
-from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.files import file_splits
 from map_reduce.session.local_cluster import LocalCluster
 
 SPLITS_PER_SLOT = 1_000_000  # no two files share one

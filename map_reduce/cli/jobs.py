@@ -29,9 +29,9 @@ from map_reduce.client.cluster.jobs import find_job
 from map_reduce.client.formatting import format_missing_nodes, printable, short_id
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.launch import find_submitted
+from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
-from map_reduce.pipeline.handle import PipelineHandle
 from map_reduce.session.cluster import Session
 
 CANCEL_S_MAX = 5.0

@@ -24,7 +24,7 @@ from map_reduce.readers.table_kinds import format_of_name
 from map_reduce.reducers.quantiles import Quantile
 
 if TYPE_CHECKING:
-    from map_reduce.pipeline.collection import Pipeline
+    from map_reduce.client.pipeline.collection import Pipeline
 
 _COLUMN = r"\s*(?:-?\d+|[^\W\d][\w .-]*)"
 _COLUMNS = re.compile(f"{_COLUMN}(?:,{_COLUMN})*")

@@ -31,8 +31,8 @@ from map_reduce.session.cluster import flags_for
 from map_reduce.writers.formats import TASK_FORMATS, split_format
 
 if TYPE_CHECKING:
-    from map_reduce.pipeline.collection import Pipeline
-    from map_reduce.pipeline.handle import PipelineHandle
+    from map_reduce.client.pipeline.collection import Pipeline
+    from map_reduce.client.pipeline.handle import PipelineHandle
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -101,7 +101,9 @@ def run_job(options: argparse.Namespace) -> int:
         if query.is_plain_job:
             job = _start_job(server, files, query, options, job_options)
             return _follow(server, job, query, printer, options)
-        from map_reduce.pipeline.sources import ReadOnce  # late: plain jobs need no pipelines
+        from map_reduce.client.pipeline.sources import (
+            ReadOnce,  # late: plain jobs need no pipelines
+        )
 
         query = with_decimal_mark(server._access, options, query, files)
         source: Any = ReadOnce(files)

@@ -33,7 +33,9 @@ def with_decimal_mark(
     """Return the query with the decimal mark that a sample shows for its numbers."""
     if options.decimal or not (columns := query.number_fields):
         return query
-    from map_reduce.client.inputs.recognition import recognise_mark  # late: few jobs need it
+    from map_reduce.client.inputs.recognition.samples import (
+        recognise_mark,  # late: few jobs need it
+    )
 
     with no_warnings():  # the job lists the files again
         described = describe_input(files, skip_unreadable=options.on_bad_record != "fail")
@@ -48,7 +50,9 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
     flags = {name: getattr(options, name) for name in INPUT_FLAGS}
     format = options.input_format or "lines"
     if options.input_format is None and (query.names_columns or _shows_table(options, query)):
-        from map_reduce.client.inputs.kind_detection import as_table  # late: lines do not need it
+        from map_reduce.client.inputs.recognition.kind_detection import (
+            as_table,  # late: lines do not need it
+        )
 
         files = files_from_flags(format, paths, options.encoding, {"members": options.members})
         table = as_table(files, query.column_names)

@@ -24,7 +24,7 @@ from map_reduce.client.inputs.describe import (
     recognise_inputs,
 )
 from map_reduce.client.inputs.kinds import AnyInput
-from map_reduce.client.inputs.named_columns import with_columns
+from map_reduce.client.inputs.recognition.named_columns import with_columns
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
@@ -34,11 +34,11 @@ from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client import explain
-    from map_reduce.client.caching import jobs as cached_jobs
+    from map_reduce.client.cache import jobs as cached_jobs
     from map_reduce.client.inputs import sampling
 else:  # only for estimates
     explain = LazyModule("map_reduce.client.explain")
-    cached_jobs = LazyModule("map_reduce.client.caching.jobs")
+    cached_jobs = LazyModule("map_reduce.client.cache.jobs")
     sampling = LazyModule("map_reduce.client.inputs.sampling")
 
 NEW_MASTER_S_MAX = 5.0

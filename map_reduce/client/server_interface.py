@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset
     from map_reduce.client.job_control import JobControl
+    from map_reduce.client.pipeline import collection, runner, staged_jobs
+    from map_reduce.client.pipeline.collection import Pipeline
     from map_reduce.client.signatures import (
         InKey,
         InValue,
@@ -65,8 +67,6 @@ if TYPE_CHECKING:
     )
     from map_reduce.files import Files
     from map_reduce.job import MapFunction, Options, ReduceFunction
-    from map_reduce.pipeline import collection, runner, staged_jobs
-    from map_reduce.pipeline.collection import Pipeline
     from map_reduce.session.cluster import Session
 else:
     errors = LazyModule("map_reduce.errors")
@@ -74,9 +74,9 @@ else:
     attached_dataset = LazyModule("map_reduce.client.attached_dataset")
     handle = LazyModule("map_reduce.client.handle")
     health_notice = LazyModule("map_reduce.client.health_notice")
-    collection = LazyModule("map_reduce.pipeline.collection")
-    runner = LazyModule("map_reduce.pipeline.runner")
-    staged_jobs = LazyModule("map_reduce.pipeline.staged_jobs")
+    collection = LazyModule("map_reduce.client.pipeline.collection")
+    runner = LazyModule("map_reduce.client.pipeline.runner")
+    staged_jobs = LazyModule("map_reduce.client.pipeline.staged_jobs")
     submission = LazyModule("map_reduce.client.submission")
     interrupts = LazyModule("map_reduce.client.interrupts")
     launch = LazyModule("map_reduce.client.launch")

@@ -84,14 +84,14 @@ from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.client import health_notice, package_check, seeding
-    from map_reduce.client.caching import jobs as cached_jobs
+    from map_reduce.client.cache import jobs as cached_jobs
     from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
 else:  # only for jobs that run on a ring, have a cache or a seed, or sort
     seeding = LazyModule("map_reduce.client.seeding")
     health_notice = LazyModule("map_reduce.client.health_notice")
     package_check = LazyModule("map_reduce.client.package_check")
-    cached_jobs = LazyModule("map_reduce.client.caching.jobs")
+    cached_jobs = LazyModule("map_reduce.client.cache.jobs")
     key_sampling = LazyModule("map_reduce.client.inputs.key_sampling")
 
 log = LazyLogger(__name__)

@@ -46,7 +46,7 @@ from map_reduce.execution.error_text import (
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
 from map_reduce.execution.faults import Fault, classify
-from map_reduce.execution.steps import StepLabel
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS

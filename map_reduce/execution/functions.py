@@ -20,7 +20,7 @@ from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_redu
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle.serialization import load
-from map_reduce.execution.steps import StepLabel
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.util.environment import known_secrets, receive_secrets

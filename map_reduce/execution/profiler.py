@@ -52,7 +52,7 @@ def _in_package(*names: str) -> tuple[str, ...]:
     return tuple(os.path.join(PACKAGE_FOLDER, *name.split("/")) for name in names)
 
 
-_WORKER_FILES = _in_package("execution/", "pipeline/", "workers/", "readers/")
+_WORKER_FILES = _in_package("execution/", "workers/", "readers/")
 _READER_FILES = _in_package("readers/", "execution/batches.py")
 _AWAITING_CALLS_FILES = _in_package("execution/calls/reorder_buffer.py")
 _HELPER_FILES = _in_package("messages/", "pickling/", "util/", "writers")

@@ -6,8 +6,8 @@ The numbers of a call depend on three things, and on nothing that the scheduler 
     the step ────────┼─▶ digest ─▶ a seed for ``random``, one for ``numpy.random``, and one for
     the item's place ┘             each generator that the function carries
 
-The client wraps the functions (``client/seeding.py``, ``pipeline/placing.py``). So the loops that
-call them know nothing of seeds, and jobs without one pay nothing.
+The client wraps the functions (``client/seeding.py``, ``client/pipeline/placing.py``). So the loops
+that call them know nothing of seeds, and jobs without one pay nothing.
 """
 
 from __future__ import annotations

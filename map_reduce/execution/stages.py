@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord
-from map_reduce.execution.steps import StepLabel
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
 from map_reduce.messages.work import CheckWork, MapWork, StartAttempt

@@ -29,6 +29,7 @@ from map_reduce.pickling.introspection import (
     locate,
     owning_module,
 )
+from map_reduce.pickling.legacy import first_name_of
 from map_reduce.pickling.ownership import (
     MAIN_NAMES,
     is_user_class,
@@ -206,7 +207,7 @@ class Walk(ValueDigester):
         module = str(value.__module__)
         if is_installed(value):
             self.note_name(module, value.__name__)
-            return module, value.__qualname__
+            return first_name_of(module), value.__qualname__
         self._note_module(module)
         name = self._make_name(_qualify(module, value.__qualname__))
         self._docstrings.append(value.__doc__ if type(value.__doc__) is str else None)
@@ -369,7 +370,7 @@ class NameWalk(Walk):
         if issubclass(type(value), types.ModuleType):
             return (value.__name__,)
         module = str(value.__module__)
-        name = _qualify(module, value.__qualname__)
+        name = _qualify(first_name_of(module), value.__qualname__)
         if type(value) is types.FunctionType and not is_installed(value):
             part = self._make_name(name)
             self._todo.append((part, lambda: self._describe_function(value)))

@@ -105,7 +105,7 @@ RENEWALS_PER_LEASE = 3
 
 RENEWALS_PER_S_MAX = 20.0
 """Limit for all masters of a node together; with more masters, leases are longer
-(``jobs/steps.py``)."""
+(``jobs/effects.py``)."""
 
 TAKEOVER_STAGGER_S = 0.3
 """Pause between the attempts of two watchers to take over: longer than a takeover's first write

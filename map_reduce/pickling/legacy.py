@@ -8,7 +8,9 @@ To resolve a name, pickle imports the module and reads the attribute. So a forme
 the ``__getattr__`` of its former module (:func:`serve_former_names`). A module that still exists
 calls that function itself; one that no longer exists is made, empty, when it is imported.
 
-If you move or rename something that pickles refer to, add its former name to the table.
+If you move or rename something that pickles refer to, add its former name to the table. A module
+that moves as a whole goes into :data:`MOVED_MODULES`. The keys of the cache then keep its first
+name (:func:`first_name_of`), so that stored results are still found.
 """
 
 from __future__ import annotations
@@ -83,6 +85,9 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
         with_others="register_implementations",
         with_subclasses="register_subclasses",
     ),
+    # Packages whose modules have all moved.
+    "pipeline": {},
+    "pipeline.tasks": {},
     # The functions of mrjob programs.
     "mrjob.runner": _entries_for("mrjob.streaming", "StreamingJob"),
     "mrjob.tasks": {
@@ -103,11 +108,35 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
 """The present module and name, by former module and name. All are inside ``map_reduce``."""
 
 
+MOVED_MODULES = {
+    "execution.steps": "execution.step_failures",
+    "pipeline.plan": "execution.pipeline.plan",
+    **{
+        f"pipeline.tasks.{name}": f"execution.pipeline.{name}"
+        for name in (
+            *("files", "fusion", "job_stages", "joins", "keys", "outputs", "program"),
+            *("sampling", "side_inputs", "sorting"),
+        )
+    },
+}
+"""The present name of each module that has moved with all its contents, by its former name."""
+
+_FIRST_NAMES = {_PREFIX + present: _PREFIX + former for former, present in MOVED_MODULES.items()}
+
+
+def first_name_of(module_name: str) -> str:
+    """Return the name that a module had before it was moved; for any other module, its own."""
+    return _FIRST_NAMES.get(module_name, module_name)
+
+
 def serve_former_names(module_name: str) -> None:
-    """Make a module answer to the names that the table lists for it."""
-    places = FORMER_NAMES[module_name.removeprefix(_PREFIX)]
+    """Make a module answer to the names that the tables list for it."""
+    former = module_name.removeprefix(_PREFIX)
+    places = FORMER_NAMES.get(former, {})
 
     def __getattr__(name: str) -> object:
+        if former in MOVED_MODULES and not name.startswith("__"):
+            return getattr(importlib.import_module(_PREFIX + MOVED_MODULES[former]), name)
         if name not in places:
             raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
         module, present_name = places[name]
@@ -125,7 +154,8 @@ class _FormerModuleFinder:
     """Finds and loads the modules of the table that no longer exist (see :mod:`importlib.abc`)."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(_PREFIX) or name.removeprefix(_PREFIX) not in FORMER_NAMES:
+        former = name.removeprefix(_PREFIX)
+        if former == name or not (former in FORMER_NAMES or former in MOVED_MODULES):
             return None
         return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
 

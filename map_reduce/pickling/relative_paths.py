@@ -50,7 +50,7 @@ _PATH_MODULES = frozenset(("os", "posixpath", "genericpath", "pathlib", "glob", 
 
 _SOURCE_READERS = ("importlib._bootstrap", "_frozen_importlib", "linecache")
 
-_CALLERS_OF_FUNCTIONS = ("map_reduce.execution.", "map_reduce.pipeline.")
+_CALLERS_OF_FUNCTIONS = "map_reduce.execution."
 
 _DATABASES_WITHOUT_FOLDER = (":memory:", "file::memory:", "file:/")
 

@@ -16,7 +16,7 @@ from itertools import repeat
 from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
-from map_reduce.readers.pyarrow_import import import_pyarrow
+from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.util.native import compiled
 
 BATCH_ROWS = 1 << 12
@@ -88,7 +88,7 @@ class DataFrameRows(Sequence[Any]):
             pa = import_pyarrow("to map the rows of a data frame")
         except InputUnreadableError as error:
             raise InputTypeError(f"{error}, or pass {_rows_advice(frame)}") from error
-        from map_reduce.readers.arrow_values import simplify
+        from map_reduce.readers.tables.arrow_values import simplify
 
         _check_columns(frame)
         if _is_pandas(frame):
@@ -154,7 +154,7 @@ class DataFrameRows(Sequence[Any]):
 
     def _values(self, *, to_pickle: bool) -> tuple[list[list[Any]], dict[int, str]]:
         """Return the values by columns, and the reasons why rows are bad."""
-        from map_reduce.readers.arrow_values import column_values
+        from map_reduce.readers.tables.arrow_values import column_values
 
         problems: dict[int, str] = {}
         rows = slice(self._numbers.start, self._numbers.start + len(self))
@@ -248,7 +248,7 @@ def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
     """Return a column as an array of pyarrow, or as a NumPy array if it contains objects."""
     import pandas
 
-    from map_reduce.readers.arrow_values import simplify_column
+    from map_reduce.readers.tables.arrow_values import simplify_column
 
     values = getattr(column.dtype, "categories", column)
     if values.dtype == object and pandas.api.types.infer_dtype(values) not in _UNIFORM_OBJECTS:

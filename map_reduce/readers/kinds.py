@@ -15,7 +15,7 @@ from typing import Any
 from map_reduce.errors import ClusterError
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.encoding_detection import detect_encoding
-from map_reduce.readers.json_rows import ArrayItems, JsonItem, JsonLine
+from map_reduce.readers.json.rows import ArrayItems, JsonItem, JsonLine
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 
@@ -77,7 +77,7 @@ class WholeBytes(WholeText):
 
 
 def _csv(rows: Rows) -> RecordKind:
-    from map_reduce.readers.csv_rows import CsvRows
+    from map_reduce.readers.csv.rows import CsvRows
 
     return CsvRows(rows)
 
@@ -95,25 +95,25 @@ def _separated(rows: Rows) -> RecordKind:
 
 
 def _table(rows: Rows) -> RecordKind:
-    from map_reduce.readers.tables import TableRows
+    from map_reduce.readers.tables.rows import TableRows
 
     return TableRows(rows)
 
 
 def _table_batches(rows: Rows) -> RecordKind:
-    from map_reduce.readers.tables import TableBatches
+    from map_reduce.readers.tables.rows import TableBatches
 
     return TableBatches(rows)
 
 
 def _workbook(rows: Rows) -> RecordKind:
-    from map_reduce.readers.sheet_rows import Workbook
+    from map_reduce.readers.excel.sheet_rows import Workbook
 
     return Workbook(rows)
 
 
 def _sheet(rows: Rows) -> RecordKind:
-    from map_reduce.readers.sheet_rows import SheetRows
+    from map_reduce.readers.excel.sheet_rows import SheetRows
 
     return SheetRows(rows)
 

@@ -38,7 +38,7 @@ class RecordKind:
         unit: what the numbers of records count, in words; "" if a file is one record, with its path
             as the key.
         is_text: whether they are text, which can be packed and has an encoding.
-        is_table: whether this is a :class:`~map_reduce.readers.tables.TableRows`.
+        is_table: whether this is a :class:`~map_reduce.readers.tables.rows.TableRows`.
         is_packed: whether the format is compressed in itself.
         is_cut: whether a file can be cut between records.
         is_scanned: whether a worker reads everything before its part of a file.

@@ -4,7 +4,7 @@ Each round checks which other members are present, moves records away from lost 
 records that were deleted a day ago. A node in the ring that does not answer does not count as gone,
 because others may still reach it. Each round is bounded in work and time, so that all records get
 their turn, and a node that shares many records with a dead one does not flood the others. It is
-written as steps (``records/steps.py``), which the simulator of records also runs.
+written as steps (``records/effects.py``), which the simulator of records also runs.
 
 One thread runs the rounds. The decisions are made in ``repair_plan.py`` and ``tombstones.py``.
 """
@@ -23,11 +23,7 @@ from map_reduce.messages import names
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_PAUSE_S_MAX
-from map_reduce.records.paxos import FORGET_INTERVAL_S, Held
-from map_reduce.records.quorums import distinct_members, next_config
-from map_reduce.records.record import Record
-from map_reduce.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
-from map_reduce.records.steps import (
+from map_reduce.records.effects import (
     FindOwners,
     FindReplicas,
     ForgetRecord,
@@ -37,6 +33,10 @@ from map_reduce.records.steps import (
     RecordEffect,
     RecordSteps,
 )
+from map_reduce.records.paxos import FORGET_INTERVAL_S, Held
+from map_reduce.records.quorums import distinct_members, next_config
+from map_reduce.records.record import Record
+from map_reduce.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
 from map_reduce.records.tombstones import NAMES_MAX, TombstoneChecks, find_expired_names
 from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock

@@ -21,10 +21,10 @@ from map_reduce.jobs.master.directory import NodeDirectory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import pause_s_max
+from map_reduce.records.effects import execute_record_effect
 from map_reduce.records.repair import RecordRepair
 from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.records.steps import execute_record_effect
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.service import RingService
 from map_reduce.server.configs import ClusterConfig, NodeConfig

@@ -1,4 +1,4 @@
-"""Executes the effects of steps (``jobs/steps.py``) with the threads and transport of a node."""
+"""Executes the effects of steps (``jobs/effects.py``) with the threads and transport of a node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.jobs.steps import (
+from map_reduce.jobs.effects import (
     AcquireLock,
     FetchBlock,
     PutFile,
@@ -16,9 +16,9 @@ from map_reduce.jobs.steps import (
     StoreBlock,
     ThreadGroup,
 )
+from map_reduce.records.effects import execute_record_effect
 from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.service import Records
-from map_reduce.records.steps import execute_record_effect
 from map_reduce.transport.effects import Ask, AskAll
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import DaemonThreadPool

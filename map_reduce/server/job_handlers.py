@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+from map_reduce.jobs.effects import Steps, as_steps
 from map_reduce.jobs.executor.executor import Executor
 from map_reduce.jobs.master.master import reported_job_id
 from map_reduce.jobs.master.registry import MasterRegistry
-from map_reduce.jobs.steps import Steps, as_steps
 from map_reduce.messages import (
     AdoptJob,
     Answer,

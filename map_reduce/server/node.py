@@ -40,6 +40,7 @@ from map_reduce.blocks.store import list_blocks
 from map_reduce.errors import (
     ClusterError,
 )
+from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.executor import Executor, ExecutorObservers, ExecutorSettings
 from map_reduce.jobs.executor.fetch import NodeInputFetcher
 from map_reduce.jobs.executor.links import ShuffleLinks
@@ -56,7 +57,6 @@ from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.steps import Steps
 from map_reduce.messages import (
     AcceptNodes,
     CheckFiles,

@@ -15,10 +15,10 @@ from map_reduce.client.inputs.describe import (
     pin_inputs,
     recognise_inputs,
 )
-from map_reduce.client.inputs.file_splits import TextBlock, plan_file_splits, read_file_blocks
-from map_reduce.client.inputs.item_splits import stable_items
+from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.items.item_splits import stable_items
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.table_warnings import warn_of_non_data_rows
+from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import read_batches, record_origin
 from map_reduce.maps import Fields

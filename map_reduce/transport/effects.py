@@ -11,7 +11,7 @@ A *procedure* is a part of a protocol, written as a generator that never blocks.
 
 A *driver* executes the effects: on a node with threads and a transport, in the simulators in
 virtual time. So the simulators run the same code as a node. Blocks, records and jobs add effects of
-their own (``blocks/effects.py``, ``records/steps.py``, ``jobs/steps.py``).
+their own (``blocks/effects.py``, ``records/effects.py``, ``jobs/effects.py``).
 
 The code between two yields is atomic: the driver prevents all other access to the state. The
 published proof of the ring and the simulator use the same granularity. A driver executes one effect

@@ -6,7 +6,7 @@ small jobs need, such as the reading of files, is named like this at the top of 
     if TYPE_CHECKING:
         from map_reduce.client.inputs import file_splits
     else:
-        file_splits = LazyModule("map_reduce.client.inputs.file_splits")
+        file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
 
 ``tests/project/test_start.py`` checks what a small job imports.
 """

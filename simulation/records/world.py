@@ -10,6 +10,7 @@ from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef, Message, No
 from map_reduce.messages.identifiers import Address, Identifier, Member
 from map_reduce.messages.records import AcceptRecord, Ballot, Config, GetReplica, Replica, ReplicaIs
+from map_reduce.records.effects import RecordEffect
 from map_reduce.records.paxos import (
     Acceptor,
     Held,
@@ -21,7 +22,6 @@ from map_reduce.records.paxos import (
 )
 from map_reduce.records.record import Birth
 from map_reduce.records.repair import RecordRepair
-from map_reduce.records.steps import RecordEffect
 from map_reduce.testing.simulator.driver import VirtualDriver
 from map_reduce.testing.simulator.world import (
     SECOND_US,

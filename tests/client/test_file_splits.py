@@ -14,9 +14,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits, line_boundaries
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import file_splits, line_boundaries
+from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts

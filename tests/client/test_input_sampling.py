@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits, sampling
+from map_reduce.client.inputs import sampling
 from map_reduce.client.inputs.describe import describe_inputs
+from map_reduce.client.inputs.files import file_splits
 from map_reduce.client.inputs.key_sampling import sample_for_sorting
 from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.sampling import sample_inputs

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import item_splits
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.item_splits import item_chunks
+from map_reduce.client.inputs.items import item_splits
+from map_reduce.client.inputs.items.item_splits import item_chunks
 from map_reduce.errors import InputTypeError
 
 

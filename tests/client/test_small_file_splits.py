@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits as text_module
-from map_reduce.client.inputs import small_files
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import SPLITS_PER_SLOT, plan_file_splits
-from map_reduce.client.inputs.small_files import FILES_PER_SPLIT_MAX, group_small_files
+from map_reduce.client.inputs.files import file_splits as text_module
+from map_reduce.client.inputs.files import small_files
+from map_reduce.client.inputs.files.file_splits import SPLITS_PER_SLOT, plan_file_splits
+from map_reduce.client.inputs.files.small_files import FILES_PER_SPLIT_MAX, group_small_files
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     FileText,

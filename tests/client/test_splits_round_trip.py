@@ -8,10 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits, item_splits, line_boundaries
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
-from map_reduce.client.inputs.item_splits import item_chunks
+from map_reduce.client.inputs.files import file_splits, line_boundaries
+from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.items import item_splits
+from map_reduce.client.inputs.items.item_splits import item_chunks
 from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText

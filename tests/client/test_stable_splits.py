@@ -17,10 +17,10 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, Parquet, TextRecords, WholeFiles
-from map_reduce.client.inputs import file_memo, file_scans, stable_files, stable_items
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.kinds import ItemInput, RingInput
 from map_reduce.client.inputs.splitter import InputSplitter
+from map_reduce.client.inputs.stable import file_memo, file_scans, stable_files, stable_items
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages import BlockRef, BlockText, FilesSeen, FileTexts, PartItems
 from map_reduce.messages.identifiers import UNCHECKED

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import counter, maps, origin, reducers
-from map_reduce.client.caching.combiners import Combining
-from map_reduce.client.caching.feeds import choose_ranges
+from map_reduce.client.cache.combiners import Combining
+from map_reduce.client.cache.feeds import choose_ranges
 from map_reduce.execution import batches
 from map_reduce.execution.cache import attempt as cached_attempt
 from map_reduce.execution.cache import outputs

@@ -22,7 +22,7 @@ from map_reduce.util.native import compiled
 
 OURS = mapper.__file__
 READY_MADE = OURS.replace("execution/map/mapper.py", "reducers.py")
-READER = OURS.replace("execution/map/mapper.py", "readers/csv_rows.py")
+READER = OURS.replace("execution/map/mapper.py", "readers/csv/rows.py")
 HELPER = OURS.replace("execution/map/mapper.py", "pickling/pickler.py")
 AWAITING_CALLS = reorder_buffer.__file__
 LIBRARY = codecs.__file__

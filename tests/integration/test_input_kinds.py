@@ -16,8 +16,8 @@ from names_of_records import names, names_but_one, places
 from map_reduce import Csv, Files, Options, ServerInterface, origin, reducers
 from map_reduce.cli import entry_point
 from map_reduce.client import server_interface
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files import file_splits
 from map_reduce.client.inputs.flags import files_from_flags
 from map_reduce.client.inputs.key_sampling import sample_file_lines
 from map_reduce.client.inputs.kinds import FileInput

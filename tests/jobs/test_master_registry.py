@@ -11,11 +11,11 @@ import pytest
 from simulated_ring import after, cut_off, masters_of, run_of
 
 from map_reduce.errors import Unreachable
+from map_reduce.jobs.effects import ThreadGroup, to_bitmap
 from map_reduce.jobs.master.orders import Orders
 from map_reduce.jobs.scheduling.effects import Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
 from map_reduce.jobs.scheduling.stored import shard_labels
-from map_reduce.jobs.steps import ThreadGroup, to_bitmap
 from map_reduce.messages import (
     OVER,
     AdoptJob,

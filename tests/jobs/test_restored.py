@@ -3,9 +3,9 @@
 import pytest
 
 from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.jobs.effects import as_steps
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.restored import UNKNOWN_S_MAX, DiskAttemptLog, RestoredJobs
-from map_reduce.jobs.steps import as_steps
 from map_reduce.messages import AttemptId, AttemptsBegun, BlockRef, JobOver, RestoredWork, names
 
 JOB = "a" * 64

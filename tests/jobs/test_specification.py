@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.errors import ProtocolError
+from map_reduce.jobs.effects import FetchBlock
 from map_reduce.jobs.master.specification import read_specification
-from map_reduce.jobs.steps import FetchBlock
 from map_reduce.messages import SPEC_BYTES_MAX, BlockRef
 
 

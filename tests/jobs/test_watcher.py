@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening
+from map_reduce.jobs.effects import FetchBlock
 from map_reduce.jobs.master import watcher
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.context import MasterContext
@@ -17,7 +18,6 @@ from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
-from map_reduce.jobs.steps import FetchBlock
 from map_reduce.messages import (
     BlockRef,
     Done,
@@ -36,9 +36,9 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import LEASE_S
+from map_reduce.records.effects import ChangeRecord, FindSilentMembers, ReadRecord
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
-from map_reduce.records.steps import ChangeRecord, FindSilentMembers, ReadRecord
 from map_reduce.transport.effects import Ask
 
 NODES = tuple(Member(Address(f"n{number}", 1), 1) for number in range(3))

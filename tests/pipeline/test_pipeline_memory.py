@@ -3,8 +3,8 @@
 import pytest
 
 from map_reduce import ServerInterface
+from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX
 from map_reduce.execution.shuffle.memory import MemoryGauge
-from map_reduce.pipeline.tasks.program import SHUFFLE_GROWTH_BYTES_MAX
 
 ITEM_BYTES = 1 << 16
 ITEMS = 3 * SHUFFLE_GROWTH_BYTES_MAX // 2 // ITEM_BYTES

@@ -12,8 +12,8 @@ import pytest
 from waiting import eventually
 
 from map_reduce import counter, reducers
+from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import JobCancelledError
-from map_reduce.pipeline.handle import PipelineHandle
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 

@@ -4,8 +4,8 @@ import pytest
 
 from map_reduce import Csv, maps, reducers
 from map_reduce.errors import FunctionError, MapError
-from map_reduce.pipeline import plan
-from map_reduce.pipeline.tasks.program import _find_ready_made
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.program import _find_ready_made
 
 
 @pytest.fixture

@@ -38,7 +38,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 FOR_USERS = (
     *("README", "docs/input", "docs/output", "docs/functions", "docs/tasks", "docs/errors"),
-    *("docs/reducers", "docs/steps", "docs/limits", "docs/mrjob", "docs/engines"),
+    *("docs/reducers", "docs/datasets", "docs/limits", "docs/mrjob", "docs/engines"),
     *("docs/pipelines", "docs/cache", "docs/calls"),
 )
 """Their examples run, page by page, each page as one script. Those of ``docs/testing`` are tests

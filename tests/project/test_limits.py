@@ -17,7 +17,7 @@ import pytest
 from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter
@@ -47,8 +47,8 @@ from map_reduce.messages import (
     TextFormat,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.readers.csv_rows import ROW_BYTES_MAX, ROW_LINES_MAX
-from map_reduce.readers.json_array import ITEM_CHARACTERS_MAX
+from map_reduce.readers.csv.rows import ROW_BYTES_MAX, ROW_LINES_MAX
+from map_reduce.readers.json.array import ITEM_CHARACTERS_MAX
 from map_reduce.readers.split_reader import NESTED_MAX
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
 from map_reduce.shipping.functions import FUNCTIONS_BYTES_MAX, pickle_functions

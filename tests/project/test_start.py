@@ -45,7 +45,7 @@ OF_NO_USE = {
     "map_reduce.transport.wire",
     # for files, and for attempts that fail
     *(
-        "map_reduce.client.inputs.file_splits",
+        "map_reduce.client.inputs.files.file_splits",
         "map_reduce.readers.split_reader",
         "map_reduce.readers.lines",
     ),

@@ -47,15 +47,11 @@ LAYERS = [
     {"session"},
     {"engines"},
     {"client"},
-    {"pipeline"},
     {"deployment", "mrjob", "testing"},
     {"cli", "simulation"},
     {"__init__", "__main__"},
 ]
 """A package can import only from the layers before its own. ``simulation`` is not installed."""
-
-FACADE = "client/server_interface.py"
-"""Its place is fixed, but it also offers the pipelines that stand on the rest of the client."""
 
 PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
 
@@ -167,8 +163,6 @@ def test_packages_import_only_from_lower_layers():
     for path in MODULES:
         own = layer_of(path)
         for name in set(all_imports(path)) & KNOWN:
-            if name_of(path) == FACADE and name.startswith("map_reduce.pipeline"):
-                continue
             root, *below = name.split(".")
             target = [*below, "__init__"][0] if root == "map_reduce" else root
             if target != own and height[target] >= height[own]:

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.inputs import file_splits, line_boundaries
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import file_splits, line_boundaries
+from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText, Split

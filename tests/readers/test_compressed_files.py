@@ -19,9 +19,9 @@ import lz4.frame
 import pytest
 from reader_helpers import line_records
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.messages import TextFormat

@@ -12,9 +12,9 @@ pytest.importorskip("gcp_storage_emulator", reason="of the extra gs-test")
 from loopback_only import loopback_only
 from store_servers import nothing_kept
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.files.file_splits import plan_file_splits
 from map_reduce.client.results import object_store
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from reader_helpers import records_of, shrink
 
-from map_reduce.client.inputs import growing_files
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import FilePlan, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import growing_files
+from map_reduce.client.inputs.files.file_splits import FilePlan, plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError
 from map_reduce.files import Files
 from map_reduce.server.shared_files import sees_file

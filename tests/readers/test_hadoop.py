@@ -21,9 +21,9 @@ from store_servers import nothing_kept
 
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.files.file_splits import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError

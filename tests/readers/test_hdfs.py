@@ -19,9 +19,9 @@ from loopback_only import loopback_only, refusing
 from reader_helpers import records_of
 from store_servers import HdfsServer, nothing_kept, web_server
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.files.file_splits import plan_file_splits
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
 from map_reduce.files import Csv
 from map_reduce.messages import Split

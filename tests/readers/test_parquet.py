@@ -19,14 +19,14 @@ import pytest
 from reader_helpers import blocks, records, records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import plan_file_splits
-from map_reduce.client.inputs.item_splits import item_chunks
+from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.items.item_splits import item_chunks
 from map_reduce.client.inputs.key_sampling import sample_frame_rows
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.files import Files, Parquet
-from map_reduce.readers import pyarrow_import
 from map_reduce.readers.frames import DataFrameRows
+from map_reduce.readers.tables import pyarrow_import
 
 DAY = datetime.datetime(2024, 2, 29, 12, 0, 0, 1)
 

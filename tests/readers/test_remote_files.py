@@ -29,9 +29,9 @@ from store_servers import (
     web_server,
 )
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.file_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,

@@ -75,7 +75,7 @@ def arrow_columns(pa, draw):
 
 def test_columns_converted_through_text_have_the_values_of_pyarrow(monkeypatch):
     pa = pytest.importorskip("pyarrow")
-    from map_reduce.readers import arrow_values
+    from map_reduce.readers.tables import arrow_values
 
     def outcome_of(column, parsed_values_min):
         monkeypatch.setattr(arrow_values, "PARSED_VALUES_MIN", parsed_values_min)

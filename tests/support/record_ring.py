@@ -10,11 +10,11 @@ from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.messages import Message, No, Request
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.records.effects import execute_record_effect
 from map_reduce.records.record import Birth, Record
 from map_reduce.records.repair import RecordRepair
 from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.records.steps import execute_record_effect
 from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers

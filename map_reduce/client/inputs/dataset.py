@@ -18,7 +18,7 @@ from map_reduce.errors import (
 from map_reduce.messages import BlockRef, Split, get_split_bytes
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.contents import SplitContent
+    from map_reduce.client.inputs.stable.contents import SplitContent
 
 
 class StoredInput:

@@ -33,9 +33,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.inputs.file_listing import encode_storage_options, list_files
+from map_reduce.client.inputs.files.file_listing import encode_storage_options, list_files
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
-from map_reduce.client.inputs.notices import KINDS_WITH_PARTS
+from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
 from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
@@ -94,7 +94,7 @@ def recognise_inputs(
     needs_mark = type(function) is Fields and function.is_number and not function.decimal
     if not (has_findings or needs_mark):
         return [*sources], function
-    from map_reduce.client.inputs.recognition import recognise  # late: few jobs need it
+    from map_reduce.client.inputs.recognition.samples import recognise  # late: few jobs need it
 
     return recognise(access, sources, function)
 

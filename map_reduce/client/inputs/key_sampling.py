@@ -32,10 +32,10 @@ from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs import file_splits
+    from map_reduce.client.inputs.files import file_splits
     from map_reduce.readers import kinds
 else:  # only for files
-    file_splits = LazyModule("map_reduce.client.inputs.file_splits")
+    file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
     kinds = LazyModule("map_reduce.readers.kinds")
 
 POSITIONS_MIN, POSITIONS_MAX = 32, 1024

@@ -16,7 +16,7 @@ from map_reduce.messages import BlockRef, FileText, Split, TextFormat, UnreadFil
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from map_reduce.client.inputs.contents import SplitContent
+    from map_reduce.client.inputs.stable.contents import SplitContent
 
 
 class ItemInput(msgspec.Struct, frozen=True):

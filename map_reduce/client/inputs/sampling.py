@@ -15,7 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, stable_items
+from map_reduce.client.inputs.items.item_splits import (
+    CHUNK_BYTES_TARGET,
+    TASKS_PER_SLOT,
+    stable_items,
+)
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
@@ -24,11 +28,11 @@ from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs import file_splits
-    from map_reduce.client.inputs.file_splits import TextBlock
+    from map_reduce.client.inputs.files import file_splits
+    from map_reduce.client.inputs.files.file_splits import TextBlock
     from map_reduce.readers import kinds, lines
 else:  # only for files
-    file_splits = LazyModule("map_reduce.client.inputs.file_splits")
+    file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
     lines = LazyModule("map_reduce.readers.lines")
     kinds = LazyModule("map_reduce.readers.kinds")
 

@@ -10,9 +10,13 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from map_reduce.client.inputs.item_splits import SINGLE_TASK_CHUNKS, item_chunks
+from map_reduce.client.inputs.items.item_splits import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.notices import KINDS_WITH_PARTS, describe_guesses, tell_recognised
+from map_reduce.client.inputs.recognition.notices import (
+    KINDS_WITH_PARTS,
+    describe_guesses,
+    tell_recognised,
+)
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -32,26 +36,21 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs import (
-        file_splits,
-        part_notices,
-        reservoir,
-        stable_files,
-        stable_items,
-        stored_contents,
-        table_warnings,
-    )
-    from map_reduce.client.inputs.contents import SplitContent
-    from map_reduce.client.inputs.file_splits import TextBlock
+    from map_reduce.client.inputs import reservoir
+    from map_reduce.client.inputs.files import file_splits
+    from map_reduce.client.inputs.files.file_splits import TextBlock
+    from map_reduce.client.inputs.recognition import part_notices, table_warnings
     from map_reduce.client.inputs.sampling import SampleInput
+    from map_reduce.client.inputs.stable import stable_files, stable_items, stored_contents
+    from map_reduce.client.inputs.stable.contents import SplitContent
 else:  # only for files, and for jobs that sort or have a cache
-    stable_files = LazyModule("map_reduce.client.inputs.stable_files")
-    stable_items = LazyModule("map_reduce.client.inputs.stable_items")
-    stored_contents = LazyModule("map_reduce.client.inputs.stored_contents")
-    part_notices = LazyModule("map_reduce.client.inputs.part_notices")
+    stable_files = LazyModule("map_reduce.client.inputs.stable.stable_files")
+    stable_items = LazyModule("map_reduce.client.inputs.stable.stable_items")
+    stored_contents = LazyModule("map_reduce.client.inputs.stable.stored_contents")
+    part_notices = LazyModule("map_reduce.client.inputs.recognition.part_notices")
     reservoir = LazyModule("map_reduce.client.inputs.reservoir")
-    file_splits = LazyModule("map_reduce.client.inputs.file_splits")
-    table_warnings = LazyModule("map_reduce.client.inputs.table_warnings")
+    file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
+    table_warnings = LazyModule("map_reduce.client.inputs.recognition.table_warnings")
 
 
 SPEC_INLINE_BYTES_MAX = 64 << 10

@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from map_reduce.execution.bad_record_file import BadRecordFile
-from map_reduce.execution.cache.entry_file import (
+from map_reduce.execution.cache.output_file import (
     OutputSummary,
     append_summary,
     read_summary,

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from map_reduce.errors import BadPairError
-from map_reduce.execution.cache.entry_file import read_pairs, read_segments
+from map_reduce.execution.cache.output_file import read_pairs, read_segments
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.output_writer import MapOutputWriter

@@ -31,7 +31,7 @@ from map_reduce.execution.placed import without_place
 from map_reduce.execution.profiler import as_reading
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
-from map_reduce.execution.steps import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.execution.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split, is_keyed
 from map_reduce.readers.columns.cells import ScannedRows

@@ -10,7 +10,7 @@ from map_reduce.execution.error_text import format_value, user_frames
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.shuffle.key_errors import find_key_method
-from map_reduce.execution.steps import StepFailure
+from map_reduce.execution.step_failures import StepFailure
 
 PAIR_TYPES = (tuple, list)
 """The types of pairs. A str, set or dict with two items would unpack, but is a mistake."""

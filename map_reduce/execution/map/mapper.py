@@ -36,7 +36,7 @@ from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer
-from map_reduce.execution.steps import StepFailure
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.readers.columns.cells import ScannedRows
 
 BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14

@@ -1,6 +1,6 @@
 """Formats CSV files that have a header, and gives a file that is already written other columns.
 
-The quotes are chosen so that ``readers/csv_separator.py`` finds no separator but the comma.
+The quotes are chosen so that ``readers/csv/separator.py`` finds no separator but the comma.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any, cast
 from map_reduce.execution.reduce.formatting import OutputCompression, OutputFormat
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages.work import OutputPart
-from map_reduce.readers.csv_dialect import BYTE_ORDER_MARK, long_fields
-from map_reduce.readers.csv_separator import SEPARATORS
+from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, long_fields
+from map_reduce.readers.csv.separator import SEPARATORS
 from map_reduce.writers.compressors import import_zstd
 from map_reduce.writers.csv_cells import csv_row_formatter, looks_like_formula
 from map_reduce.writers.formats import Header, choose_header, split_format

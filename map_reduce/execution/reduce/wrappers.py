@@ -21,7 +21,7 @@ from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
 from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
-from map_reduce.execution.steps import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.messages.tally import Suspect
 
 ReduceCallable = Callable[[Any, list[Any]], Any]

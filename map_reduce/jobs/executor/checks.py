@@ -12,10 +12,10 @@ from functools import partial
 
 import msgspec
 
+from map_reduce.jobs.effects import Driver, Steps, ThreadGroup
 from map_reduce.jobs.executor.fetch import InputFetcher, fetch_failure
 from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.master.context import LocalPeer
-from map_reduce.jobs.steps import Driver, Steps, ThreadGroup
 from map_reduce.messages import (
     AttemptId,
     Busy,

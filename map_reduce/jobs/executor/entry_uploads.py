@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from map_reduce.jobs.steps import Driver, ThreadGroup, as_steps
+from map_reduce.jobs.effects import Driver, ThreadGroup, as_steps
 
 
 class EntryUploads:

@@ -11,7 +11,7 @@ never wait for the network. *Storing* makes the output available (``output_store
 attempt's end is *reported* to its master (``reporter.py``). ``state.py`` decides which orders are
 accepted and which reports are due.
 
-Slow work is written as steps (``jobs/steps.py``), so the simulator of jobs can run this code too.
+Slow work is written as steps (``jobs/effects.py``), so the simulator of jobs can run this code too.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from map_reduce.errors import MapReduceError
+from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.jobs.executor.checks import FunctionChecker
 from map_reduce.jobs.executor.fetch import InputFetcher, IsWanted, fetch_failure
 from map_reduce.jobs.executor.output_store import OutputStore, is_inline
@@ -33,7 +34,6 @@ from map_reduce.jobs.executor.reporter import MasterContact, MasterReporter
 from map_reduce.jobs.executor.state import ExecutorState
 from map_reduce.jobs.executor.work_totals import WorkCounter
 from map_reduce.jobs.master.context import LocalPeer
-from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     AdoptJob,
     AllowCalls,

@@ -1,6 +1,6 @@
 """Fetches an attempt's input into local files before the attempt takes a slot.
 
-For the driver, a fetch is a single step (``jobs/steps.py``) that keeps its thread. Most of a
+For the driver, a fetch is a single step (``jobs/effects.py``) that keeps its thread. Most of a
 job's bytes come this way, in threads of this module, and resuming a generator for each piece would
 slow it down. The simulator of jobs has its own fetcher.
 """
@@ -18,10 +18,10 @@ from urllib.parse import quote
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import MapReduceError
+from map_reduce.jobs.effects import Steps, as_steps
 from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.shuffle import SOURCES, LostSource, ShuffleClient
 from map_reduce.jobs.scheduling.stored import StageEnd
-from map_reduce.jobs.steps import Steps, as_steps
 from map_reduce.messages import (
     AttemptId,
     CheckWork,

@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 
 from map_reduce.blocks.store import BlockStore
+from map_reduce.jobs.effects import PutFile, Steps, StoreBlock
 from map_reduce.jobs.scheduling.stored import KEPT_INLINE_BYTES_MAX
-from map_reduce.jobs.steps import PutFile, Steps, StoreBlock
 from map_reduce.messages import (
     AttemptId,
     BlockRef,

@@ -15,9 +15,9 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError
+from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.jobs.executor.state import ExecutorState
 from map_reduce.jobs.master.context import LocalPeer
-from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     Answer,
     AttemptId,

@@ -24,8 +24,8 @@ import msgspec
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.execution.shuffle.segments import HEADER, decode_segment, read_header
+from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.reporter import MasterContact
-from map_reduce.jobs.steps import Steps
 from map_reduce.messages import AttemptId, AttemptsBegun, JobOver, RestoredWork, names
 from map_reduce.messages.base import json_decoder
 from map_reduce.util.fs import make_storage_error

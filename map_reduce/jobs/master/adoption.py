@@ -6,6 +6,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from map_reduce.jobs.effects import Steps, to_bitmap
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.journal import Journal
 from map_reduce.jobs.scheduling.events import (
@@ -15,7 +16,6 @@ from map_reduce.jobs.scheduling.events import (
     TakenOver,
     WorkRestored,
 )
-from map_reduce.jobs.steps import Steps, to_bitmap
 from map_reduce.messages import (
     AdoptJob,
     GetRestoredWork,

@@ -8,12 +8,12 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, send_end_job
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.stored import StageEnd
-from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, send_end_job
 from map_reduce.messages import DeleteStageData, EndJob, Order, PastJob
 from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.identifiers import Address, Member

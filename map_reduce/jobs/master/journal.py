@@ -21,6 +21,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError
+from map_reduce.jobs.effects import AcquireLock, FetchBlock, Steps, StoreBlock
 from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.events import LedgerContents
 from map_reduce.jobs.scheduling.stored import (
@@ -36,9 +37,9 @@ from map_reduce.jobs.scheduling.stored import (
     part_bytes,
     shard_labels,
 )
-from map_reduce.jobs.steps import AcquireLock, FetchBlock, Steps, StoreBlock
 from map_reduce.messages import AttemptsBegun, BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.records.effects import ChangeRecord, FindSilentMembers
 from map_reduce.records.lease import (
     Lease,
     ValueChange,
@@ -50,7 +51,6 @@ from map_reduce.records.lease import (
 )
 from map_reduce.records.paxos import ChangeOutcome
 from map_reduce.records.record import Birth, Record
-from map_reduce.records.steps import ChangeRecord, FindSilentMembers
 from map_reduce.transport import Clock
 from map_reduce.util.lazy import LazyLogger
 

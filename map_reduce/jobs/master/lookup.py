@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from map_reduce.errors import ClusterError
-from map_reduce.jobs.steps import Steps
+from map_reduce.jobs.effects import Steps
 from map_reduce.messages import ENDED, Busy, GetJob, JobOver, JobStatus, NoJob
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.steps import FindOwners
+from map_reduce.records.effects import FindOwners
 from map_reduce.ring.placement import replica_group
 from map_reduce.transport.effects import Ask
 

@@ -20,7 +20,7 @@ The node's masters share a pool of threads. One thread at a time handles a job's
 job without events has no thread. On a node that is alone (``MasterContext.alone``), the thread that
 brings an event also handles it. So a small job needs no second thread, which would have to wait for
 the interpreter's lock each time, and the user's script can hold that lock for seconds. Slow work is
-written as steps (``jobs/steps.py``), so the simulator of jobs can run this master too.
+written as steps (``jobs/effects.py``), so the simulator of jobs can run this master too.
 
 This thread never waits for a record, so a slow ledger delays no decision. Other threads write the
 batches, one at a time, and retry while the record's members cannot be reached. The lease is not
@@ -40,6 +40,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
+from map_reduce.jobs.effects import Steps, ThreadGroup
 from map_reduce.jobs.history.entries import build_entry
 from map_reduce.jobs.master.adoption import RestoredWorkSearch, collect_holdings
 from map_reduce.jobs.master.context import EndedStage, MasterContext
@@ -71,7 +72,6 @@ from map_reduce.jobs.scheduling.stages import StageSequence
 from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd, parts_from
 from map_reduce.jobs.scheduling.task_report import describe_tasks
 from map_reduce.jobs.scheduling.tasks import StageTasks
-from map_reduce.jobs.steps import Steps, ThreadGroup
 from map_reduce.messages import (
     CUT_OFF,
     Answer,

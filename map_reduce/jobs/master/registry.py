@@ -9,11 +9,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 
+from map_reduce.jobs.effects import Steps, ThreadGroup
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.master import JobMaster
 from map_reduce.jobs.master.watcher import SpecificationStore, Watcher
 from map_reduce.jobs.scheduling.events import Cancel, NodesKnown, NodeSlots
-from map_reduce.jobs.steps import Steps, ThreadGroup
 from map_reduce.messages import (
     OVER,
     BlockRef,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.steps import FetchBlock, Steps
+from map_reduce.jobs.effects import FetchBlock, Steps
 from map_reduce.messages import SPEC_BYTES_MAX, BlockRef, JobSpec
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 

@@ -2,7 +2,7 @@
 
 The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
 once in a round for all its jobs. Records are read in other threads, since that can take long
-(``jobs/steps.py``). Handlers answer from the watcher's memory. If a job has ended and its
+(``jobs/effects.py``). Handlers answer from the watcher's memory. If a job has ended and its
 master is gone, its record is read when a client asks.
 
 When the time to live of an ended job is over, the first watcher in the order of the ring deletes
@@ -20,6 +20,7 @@ from typing import Protocol
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, NotListening
+from map_reduce.jobs.effects import FetchBlock, Steps, ThreadGroup, send_end_job
 from map_reduce.jobs.history.entries import entry_from_record
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
@@ -27,7 +28,6 @@ from map_reduce.jobs.master.journal import WITHIN_S
 from map_reduce.jobs.master.master import reported_job_id
 from map_reduce.jobs.master.specification import read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
-from map_reduce.jobs.steps import FetchBlock, Steps, ThreadGroup, send_end_job
 from map_reduce.messages import (
     CUT_OFF,
     OVER,
@@ -52,9 +52,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
 from map_reduce.messages.records import RecordState
+from map_reduce.records.effects import ChangeRecord, FindSilentMembers, ReadRecord
 from map_reduce.records.lease import Lease, change_payload
 from map_reduce.records.record import Birth, Record
-from map_reduce.records.steps import ChangeRecord, FindSilentMembers, ReadRecord
 from map_reduce.transport.effects import Ask
 from map_reduce.util.lazy import LazyLogger
 

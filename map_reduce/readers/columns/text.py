@@ -77,8 +77,8 @@ def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
 
 
 def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
-    from map_reduce.readers.csv_quotes import QuotedFields  # both late: few jobs read CSV
-    from map_reduce.readers.csv_rows import CsvReader
+    from map_reduce.readers.csv.quotes import QuotedFields  # both late: few jobs read CSV
+    from map_reduce.readers.csv.rows import CsvReader
 
     assert compiled is not None
     rows, positions = lines.format.rows, _find_positions(wanted)

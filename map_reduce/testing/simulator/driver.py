@@ -1,4 +1,4 @@
-"""Executes the effects of steps (``jobs/steps.py``, ``records/steps.py``) in virtual time."""
+"""Executes the effects of steps (``jobs/effects.py``, ``records/effects.py``) in virtual time."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from map_reduce.jobs.steps import (
+from map_reduce.jobs.effects import (
     AcquireLock,
     FetchBlock,
     PutFile,
@@ -18,8 +18,7 @@ from map_reduce.jobs.steps import (
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
-from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
-from map_reduce.records.steps import (
+from map_reduce.records.effects import (
     ChangeRecord,
     FindOwners,
     FindReplicas,
@@ -30,6 +29,7 @@ from map_reduce.records.steps import (
     ReadRecord,
     RecordSteps,
 )
+from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
 from map_reduce.testing.simulator.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
 from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import AskAll, Sleep

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
 from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.reporter import MasterContact
@@ -25,7 +26,6 @@ from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.master.watcher import SpecificationStore
 from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.steps import Steps
 from map_reduce.messages import (
     OVER,
     Answer,

@@ -1,0 +1,158 @@
+"""Takes the fingerprints of a plan's feeds and stages.
+
+The user's functions are fingerprinted as in any job. The rest of a plan is plain data, its *form*.
+That counts even if a version replaces the code. Labels and the numbers of stages are left out, so a
+comment, or a step in another branch, changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from msgspec.structs import asdict, astuple
+
+from map_reduce import reducers
+from map_reduce.client.cache.combiners import Combining, describe_combining
+from map_reduce.client.cache.feeds import with_part
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.seeding import SeededReduce
+from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.fingerprints.tokens import is_global_name
+from map_reduce.job import Cache
+
+PlanPart = plan.ItemOperation | plan.StageOutput
+
+_NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
+
+
+class FeedCode(NamedTuple):
+    """What decides the pairs of a feed, apart from its input and the sides that it is joined with.
+
+    Attributes:
+        is_cached: whether its pairs are worth storing.
+        numbers: those of its functions, by which the calls of its bad records are replayed.
+    """
+
+    fingerprint: Fingerprint
+    combining: Combining
+    is_cached: bool
+    numbers: tuple[int, ...]
+
+
+class StageCode(NamedTuple):
+    """The code of a stage's feeds, and that of its output."""
+
+    feeds: tuple[FeedCode, ...]
+    output: Fingerprint
+
+
+def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode]:
+    """Return the code of each stage. Raises ConfigError for a missing dependency."""
+    fingerprint = Fingerprinter(cache).take
+    codes = []
+    for stage in pipeline.stages:
+        output = stage.output
+        combining = _describe_combining(output, cache)
+        feeds = tuple(
+            FeedCode(
+                fingerprint(feed.operations, _describe_end(output)),
+                combining,
+                _is_worth_caching(feed, output),
+                (*(operation.label.number for operation in feed.operations), output.label.number),
+            )
+            for feed in stage.feeds
+        )
+        later = output.operations if isinstance(output, plan.CollectGroups) else ()
+        codes.append(StageCode(feeds, fingerprint((output, *later))))
+    return codes
+
+
+class Fingerprinter:
+    """Takes the fingerprints of one plan, in which the same functions can occur many times."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._version = cache.version
+        self._declared = fingerprint_code({}, cache)
+        self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
+
+    def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
+        """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
+        functions: list[Any] = []
+        form: list[object] = [end]
+        for part in parts:
+            own = (value for name, value in asdict(part).items() if name not in _NOT_FORM)
+            fields = [field for value in own for field in _unwrap(value)]
+            functions += filter(callable, fields)
+            data = [... if callable(value) else value for value in fields]
+            # Under a version, only their numbers tell two lambdas apart.
+            number = None if self._version is None else part.label.number
+            form.append((type(part).__name__, data, number))
+        identities = tuple(map(id, functions))
+        if identities not in self._known:
+            self._known[identities] = self.take_functions(functions)
+        return with_part(self._known[identities], "the series of steps", ascii(form))
+
+    def take_functions(self, functions: list[Any]) -> Fingerprint:
+        """Return the fingerprint of some functions, and of what the user has declared."""
+        roles = {f"function {number}": function for number, function in enumerate(functions, 1)}
+        code = fingerprint_code(roles, Cache(version=self._version))
+        # A class or marker that no module has is named by its place, which other feeds have too.
+        tokens = (
+            (name if is_global_name(name) else f"{name} of {code.digest.hex()}", token)
+            for name, token in code.tokens
+        )
+        return Fingerprint(
+            code.digest + self._declared.digest,
+            {**code.parts, **self._declared.parts},
+            (*tokens, *self._declared.tokens),
+        )
+
+
+def _unwrap(value: Any) -> tuple[Any, ...]:
+    """Return the fields of a wrapper for seeds, since its data counts even under a version."""
+    is_wrapper = isinstance(value, plan.PlanFunction | SeededReduce)
+    return (type(value).__name__, *astuple(value)) if is_wrapper else (value,)
+
+
+def _describe_end(output: plan.StageOutput) -> str:
+    """Name the pairs that a map task makes of its items for this output."""
+    match output:
+        case plan.CountGroups():
+            return "shuffled keys"
+        case plan.Shuffle():
+            return "shuffled pairs"
+        case plan.StorePairs():
+            return "pairs"
+        case plan.StoreItems(with_origins=True):
+            return "items with origins"
+        case plan.WriteFiles():
+            return f"items as {output.format.partition('.')[0]}"
+        case plan.CountItems():
+            return "marks"
+    return "items"
+
+
+def _describe_combining(output: plan.StageOutput, cache: Cache) -> Combining:
+    match output:
+        case plan.ReduceGroups():
+            return describe_combining(output.reduce, output.combine, cache, sort_values=False)
+        case plan.CountGroups():
+            return describe_combining(reducers.sum, None, cache, sort_values=False)
+        case plan.FirstOfGroups():
+            return describe_combining(reducers.first, None, cache, sort_values=False)
+    return Combining()
+
+
+def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
+    """Whether restoring a feed's pairs can be faster than making them. Items of an earlier stage
+    are read as fast as an entry, so only the user's functions count there."""
+    if isinstance(output, plan.StoreItems) and output.limit is not None:
+        return False
+    if any(isinstance(operation, plan.CallItems) for operation in feed.operations):
+        return False  # its results are cached one by one (``calls.py``)
+    if not feed.input.stage:
+        return bool(feed.operations) or isinstance(output, plan.Shuffle | plan.CountItems)
+    combines = isinstance(output, plan.ReduceGroups) and output.combine is not None
+    values = (value for operation in feed.operations for value in asdict(operation).values())
+    return combines or any(map(callable, values))

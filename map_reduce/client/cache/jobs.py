@@ -1,0 +1,79 @@
+"""Describes a job of a map and a reduce function as a feed of the cache."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from map_reduce.client.cache.combiners import describe_combining
+from map_reduce.client.cache.feeds import CachedFeed, with_part
+from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
+from map_reduce.client.inputs.stable.contents import digest_values
+from map_reduce.client.seeding import describe_job_places
+from map_reduce.fingerprints import fingerprint_code
+from map_reduce.job import Job
+from map_reduce.messages import BlockRef
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.session.cluster import Session
+
+
+def open_lookup(access: Session, job: Job) -> CacheLookup:
+    """Return the cache for a job. Raises ConfigError if the session has none."""
+    return CacheLookup(access.cache, job.name, job.options.skip is not None)
+
+
+def describe_feed(job: Job, sources: Sequence[object], split_input: SplitInput) -> CachedFeed:
+    """Return the only feed of a job with a cache. Raises ConfigError for a missing dependency."""
+    cache = job.options.caching
+    assert cache is not None
+    functions = {"map": job.map, **({"sort": True} if job.sort else {})}
+    feed = CachedFeed(
+        stage=0,
+        input=0,
+        fingerprint=fingerprint_code(functions, cache),
+        splits=split_input.splits,
+        contents=split_input.contents,
+        combining=describe_combining(job.reduce, job.combine, cache, job.sort_values),
+        reading=digest_formats(sources),
+    )
+    return feed if job.options.seed is None else _with_seed(feed, job, sources, split_input.ends)
+
+
+def _with_seed(
+    feed: CachedFeed, job: Job, sources: Sequence[object], ends: Sequence[int]
+) -> CachedFeed:
+    """Let the keys depend on the seed, and on the input that each split belongs to."""
+    inputs = describe_job_places(sources)
+    numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
+    contents = [
+        content and content._replace(digest=digest_values(content.digest, number, inputs[number]))
+        for content, number in zip(feed.contents, numbers, strict=True)
+    ]
+    fingerprint = with_part(feed.fingerprint, "the seed", str(job.options.seed))
+    return feed._replace(fingerprint=fingerprint, contents=contents)
+
+
+def digest_formats(sources: Iterable[object]) -> bytes:
+    """Return a digest of the ways in which the files among some inputs are read."""
+    formats = [source.format for source in sources if isinstance(source, FileInput)]
+    return digest_of(msgspec.msgpack.encode(formats))
+
+
+def split_without_storing(access: Session, sources: Sequence[AnyInput], slots: int) -> SplitInput:
+    """Split inputs as a job with a cache does, but store no blocks."""
+
+    def put(data: bytes) -> BlockRef:
+        return BlockRef("", len(data), b"")
+
+    return InputSplitter(access, slots, put, lambda: None, stable=True).split(sources)
+
+
+def forecast_reuse(access: Session, job: Job, sources: Sequence[AnyInput], slots: int) -> str:
+    """Say what a job would reuse if it ran now."""
+    lookup = open_lookup(access, job)
+    feed = describe_feed(job, sources, split_without_storing(access, sources, slots))
+    return lookup.look_up([feed]).summary(is_forecast=True)

@@ -1,0 +1,74 @@
+"""Remembers the code and the files of a job's last run, to tell people what has changed since.
+
+Nothing that is reused depends on this. It is an entry of the cache, under the job's name.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+
+import msgspec
+
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
+from map_reduce.errors import ConfigError
+from map_reduce.messages import derive_key
+from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.util.environment import known_secrets
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.secret_values import conceal, reveal
+
+log = LazyLogger(__name__)
+
+_NAME = "last-run"
+
+
+class FeedRun(msgspec.Struct, frozen=True, array_like=True):
+    """A feed in one run: the parts of its fingerprint, and the digests of each file's splits.
+    Other data than files counts as one file without a name."""
+
+    parts: dict[str, bytes]
+    files: dict[bytes, list[bytes]]
+
+    @classmethod
+    def of(cls, feed: CachedFeed) -> FeedRun:
+        parts = {**feed.fingerprint.parts, "the way the input is read": feed.reading}
+        files: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        for content in filter(None, feed.contents):
+            for name in content.files or ("",):
+                files[encode_name(name)].append(content.digest)
+        return cls(parts, dict(files))
+
+
+def encode_name(name: str) -> bytes:
+    """Return the name of a file, which need not be valid text, as a :class:`FeedRun` has it."""
+    return name.encode("utf-8", "surrogateescape")
+
+
+def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun | None:
+    """Return the feed as it was in the last run of a job with this name; None if unknown."""
+    key = _key(job_name, feed)
+    for entry in store.find([key]).get(key, ()):
+        try:
+            if (data := store.read(entry)) is not None:
+                return msgpack_decoder(FeedRun).decode(reveal(data))
+        except (ConfigError, *NOT_DECODABLE) as error:
+            log.info("the last run of %s cannot be read: %s", job_name, error)
+    return None
+
+
+def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRun) -> None:
+    """Make this the last run of the job's feed."""
+    try:
+        with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
+            path = Path(folder, _NAME)
+            path.write_bytes(conceal(msgspec.msgpack.encode(run), known_secrets()))
+            store.put(_key(owner.label, feed), _NAME, path, owner)
+    except OSError as error:
+        log.info("this run of %s cannot be noted: %s", owner.label, error)
+
+
+def _key(job_name: str, feed: CachedFeed) -> str:
+    return derive_key(ENTRY_FORMAT, _NAME, encode_name(job_name), feed.stage, feed.input)

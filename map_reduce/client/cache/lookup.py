@@ -1,0 +1,126 @@
+"""Looks the splits of a job up in the cache, and makes the job's :class:`CachePlan`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.client.cache.feeds import (
+    CachedFeed,
+    choose_ranges,
+    explain_unsuitable,
+    is_complete,
+)
+from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
+from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
+from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
+from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
+from map_reduce.messages.entry_names import OutputName
+
+FEWER_PARTITIONS_MAX = 4
+"""A job keeps the partitions of its entries, unless it could use this many times more."""
+
+
+class FoundFeed(NamedTuple):
+    """A feed with what the cache has of it, and with its last run.
+
+    Attributes:
+        obstacles: by the keys of splits, why entries that they have do not suit this job.
+    """
+
+    feed: CachedFeed
+    cached: CachedInput
+    run: FeedRun
+    last_run: FeedRun | None
+    obstacles: Mapping[str, str]
+
+    def summary(self, *, is_forecast: bool = False) -> str:
+        history = FeedHistory(self.run, self.last_run, self.obstacles)
+        text = summarize_reuse(self.feed, self.cached.splits, history, is_forecast=is_forecast)
+        return f"{self.feed.name}: {text}" if self.feed.name else text
+
+    def tokens(self) -> Iterator[tuple[str, str]]:
+        feed = self.feed
+        for source in (feed.fingerprint, feed.combining.fingerprint, *feed.contents):
+            yield from () if source is None else source.tokens
+
+
+class CacheUse(NamedTuple):
+    """What the cache has for the feeds of one job."""
+
+    feeds: tuple[FoundFeed, ...]
+
+    def summary(self, *, is_forecast: bool = False) -> str:
+        """Say what is reused, and why the rest is not."""
+        return ". ".join(found.summary(is_forecast=is_forecast) for found in self.feeds)
+
+    def tokens(self) -> ObjectTokens:
+        return tuple(sorted({token for found in self.feeds for token in found.tokens()}))
+
+    def plan(self) -> CachePlan:
+        return CachePlan(tuple(found.cached for found in self.feeds), self.tokens(), self.summary())
+
+    def count_partitions(self, slots: int) -> int:
+        """Return the number of partitions for shuffling these feeds. Entries with another number
+        have to be unpickled and divided again, so theirs is preferred."""
+        splits = shuffled_bytes = 0
+        bytes_by_partitions: Counter[int] = Counter()
+        for found in self.feeds:
+            for source, split in zip(found.feed.splits, found.cached.splits, strict=True):
+                splits += 1
+                ranges = () if split is None else split.ranges
+                if not (found.feed.combining.shrinks_output or is_complete(ranges, None)):
+                    shuffled_bytes += get_split_bytes(source)
+                for cached in ranges:
+                    name = OutputName.parse(cached.entry.name)
+                    assert name is not None
+                    bytes_by_partitions[name.partitions] += cached.entry.size_bytes
+        wanted = partitions_for(splits, slots, shuffled_bytes + bytes_by_partitions.total())
+        for usual, _ in bytes_by_partitions.most_common(1):
+            if usual * FEWER_PARTITIONS_MAX >= wanted and usual * splits <= CELLS_MAX:
+                return usual
+        return wanted
+
+
+class CacheLookup:
+    """The cache, as one job sees it.
+
+    Args:
+        skips: whether the job can leave out bad records.
+    """
+
+    def __init__(self, store: CacheStore, job_name: str, skips: bool) -> None:
+        self._store = store
+        self._job_name = job_name
+        self._skips = skips
+
+    def look_up(self, feeds: Sequence[CachedFeed]) -> CacheUse:
+        return CacheUse(tuple(map(self._look_up_feed, feeds)))
+
+    def note_run(self, use: CacheUse, job_id: str) -> None:
+        """Remember the feeds, so that the next run can say what has changed."""
+        for found in use.feeds:
+            if found.run != found.last_run:
+                save_run(self._store, EntryOwner(job_id, self._job_name), found.feed, found.run)
+
+    def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
+        keys = feed.list_keys()
+        entries = self._store.find(set(filter(None, keys)))
+        splits: list[CachedSplit | None] = []
+        obstacles = {}
+        for content, key in zip(feed.contents, keys, strict=True):
+            if content is None or key is None:
+                splits.append(None)
+                continue
+            own = entries.get(key, ())
+            ranges = choose_ranges(own, content.place, feed.combining, skips=self._skips)
+            splits.append(CachedSplit(key, content.place, ranges, content.stamps))
+            if len(own) > len(ranges) and not is_complete(ranges, None):
+                obstacles[key] = explain_unsuitable(
+                    own, content.place, feed.combining, skips=self._skips
+                )
+        cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)
+        last_run = load_last_run(self._store, self._job_name, feed)
+        return FoundFeed(feed, cached, FeedRun.of(feed), last_run, obstacles)

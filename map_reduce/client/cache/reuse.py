@@ -1,0 +1,263 @@
+"""Makes a pipeline's :class:`CachePlan`: the stages that it reuses, and the entries of the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.cache.stages import StageStore
+from map_reduce.client.cache.calls import CachedCalls, describe_calls
+from map_reduce.client.cache.code import FeedCode, describe_stages
+from map_reduce.client.cache.feeds import CachedFeed, with_part
+from map_reduce.client.cache.jobs import digest_formats, split_without_storing
+from map_reduce.client.cache.lineage import Lineage, SourceSplits
+from map_reduce.client.cache.lookup import CacheLookup, CacheUse, FoundFeed
+from map_reduce.client.cache.restoring import restore_bad_records, restore_output
+from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.inputs.splitter import SplitInput
+from map_reduce.client.inputs.stable.contents import SplitContent
+from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.job import Options
+from map_reduce.messages import (
+    BlockRef,
+    CachedInput,
+    CachedStage,
+    CachePlan,
+    ObjectTokens,
+    PartItems,
+    Stage,
+    StageInput,
+    derive_key,
+)
+from map_reduce.session.cluster import Session
+
+PLACE_DIGITS = 8
+
+NOTHING_REUSED = "nothing is reused"
+
+
+class _Found(NamedTuple):
+    """A feed that may be mapped. ``is_known``: whether its splits are known before the run."""
+
+    found: FoundFeed
+    read: StageInput
+    is_known: bool
+
+    @property
+    def cached(self) -> CachedInput:
+        feed, cached = self.found.feed, self.found.cached
+        return cached if self.is_known else replace(cached, splits=(), salt=feed.salt)
+
+
+class PipelineCache:
+    """The cache, as one run of a pipeline sees it.
+
+    Args:
+        inputs: its described sources, which have the ``names``.
+
+    Raises:
+        ConfigError: the session has no cache, or a declared dependency is missing.
+    """
+
+    def __init__(
+        self,
+        access: Session,
+        pipeline: PipelinePlan,
+        inputs: Sequence[AnyInput],
+        names: Sequence[str],
+        options: Options,
+        job_name: str,
+    ) -> None:
+        assert options.caching is not None
+        self._access = access
+        self._plan = pipeline
+        self._inputs = inputs
+        self._names = names
+        self._skip = options.skip
+        self._lookup = CacheLookup(access.cache, job_name, options.skip is not None)
+        self._store = StageStore(access.cache)
+        self._codes = describe_stages(pipeline, options.caching)
+        self._job_name = job_name
+        self._calls = {
+            number: describe_calls(
+                number, stage.name, call.function, options.caching, call.label.number
+            )
+            for number, stage in enumerate(pipeline.stages, 1)
+            if (call := stage.call) is not None
+        }
+
+    def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
+        """Yield the stages, those with managed calls with the key for their results."""
+        for number, stage in enumerate(stages, 1):
+            if stage.calls is None:
+                yield stage
+            else:
+                yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
+
+    def prepare(
+        self,
+        split_input: SplitInput,
+        job_id: str,
+        put: Callable[[bytes], BlockRef],
+        put_lasting: Callable[[bytes], BlockRef],
+    ) -> CachePlan:
+        """Return the plan for a job, and store the blocks that it reuses. Raises ClusterError."""
+        sources, tokens = _by_source(split_input), self._tokens(split_input)
+        restored: dict[str, CachedStage] = {}  # by edition
+        with_output: set[str] = set()
+
+        def restore(stage: CachedStage, is_needed: bool) -> bool:
+            edition = stage.edition
+            found = restored.get(edition) or restore_bad_records(
+                stage, self._store, tokens, put_lasting
+            )
+            if found is not None and is_needed and edition not in with_output:
+                found = restore_output(found, self._store, tokens, put)
+                with_output.add(edition)
+            if found is not None:
+                restored[edition] = found
+            return found is not None
+
+        lineage = self._choose_stages(sources, restore)
+        feeds = self._look_up(lineage, sources)
+        self._lookup.note_run(CacheUse(tuple(feed.found for feed in feeds)), job_id)
+        sentences = _summarize(lineage, feeds, is_forecast=False)
+        sentences += filter(None, map(self._describe_change, self._calls.values()))
+        for calls in self._calls.values():
+            calls.note_run(self._access.cache, self._job_name, job_id)
+        stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
+        return CachePlan(
+            tuple(feed.cached for feed in feeds),
+            tokens,
+            ". ".join(sentences) or ("" if self._calls else NOTHING_REUSED),
+            tuple(stages),
+        )
+
+    def forecast(self, slots: int) -> list[str]:
+        """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
+        sources = _by_source(split_without_storing(self._access, self._inputs, slots))
+        lineage = self._choose_stages(sources, lambda stage, is_needed: True)
+        sentences = _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
+        sentences += (
+            self._describe_change(calls)
+            or f"{calls.name}: would reuse the calls that have succeeded"
+            for calls in self._calls.values()
+            if calls.stage not in lineage.reused
+        )
+        return sentences or [NOTHING_REUSED]
+
+    def _describe_change(self, calls: CachedCalls) -> str:
+        return calls.describe_change(self._access.cache, self._job_name)
+
+    def _tokens(self, split_input: SplitInput) -> ObjectTokens:
+        tokens = {
+            token for content in filter(None, split_input.contents) for token in content.tokens
+        }
+        for code in self._codes:
+            tokens.update(code.output.tokens, *(feed.fingerprint.tokens for feed in code.feeds))
+        tokens.update(*(calls.fingerprint.tokens for calls in self._calls.values()))
+        return tuple(sorted(tokens))
+
+    def _choose_stages(
+        self, sources: Sequence[SourceSplits], restore: Callable[[CachedStage, bool], bool]
+    ) -> Lineage:
+        """Let stages run until all outputs that the running ones need are there, and all bad
+        records of the others."""
+        lost: frozenset[int] = frozenset()
+        while True:
+            lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
+            needed = lineage.list_needed()
+            gone = {n for n, stored in needed.items() if self._store.find_output(stored) is None}
+            gone = gone or {
+                n for n in lineage.reused if not restore(lineage.stages[n], n in needed)
+            }
+            if not gone:
+                return lineage
+            lost |= gone
+
+    def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_Found]:
+        """Find the entries of the feeds that may be mapped. Those of reused stages are looked up
+        too, which keeps them in the cache for the day when a file is added."""
+        found, reused = [], lineage.reused
+        recognisable = {stage.number for stage in lineage.list_recognisable()}
+        for number, (stage, codes) in enumerate(
+            zip(self._plan.stages, self._codes, strict=True), 1
+        ):
+            for index, (feed, code) in enumerate(zip(stage.feeds, codes.feeds, strict=True)):
+                read = feed.input
+                can_recur = {read.stage, *read.broadcasts} <= {0, *recognisable}
+                if code.is_cached and can_recur and lineage.may_be_needed(read):
+                    described = self._describe_feed(number, index, read, code, lineage, sources)
+                    (own,) = self._lookup.look_up([described]).feeds
+                    if number not in reused:
+                        found.append(_Found(own, read, not read.stage or read.stage in reused))
+        return found
+
+    def _describe_feed(
+        self,
+        stage: int,
+        index: int,
+        read: StageInput,
+        code: FeedCode,
+        lineage: Lineage,
+        sources: Sequence[SourceSplits],
+    ) -> CachedFeed:
+        fingerprint = code.fingerprint
+        if read.broadcasts:
+            editions = " ".join(lineage.stages[number].edition for number in read.broadcasts)
+            fingerprint = with_part(fingerprint, "the other side of the join", editions)
+        feed = CachedFeed(stage, index, fingerprint, (), (), code.combining)
+        if not read.stage:
+            splits, contents = sources[read.source]
+            return feed._replace(
+                splits=splits,
+                contents=[content and _with_numbers(content, code) for content in contents],
+                name=self._names[read.source] if len(self._names) > 1 else "",
+                reading=digest_formats([self._inputs[read.source]]),
+            )
+        earlier = lineage.stages[read.stage]
+        content = SplitContent(bytes.fromhex(derive_key(earlier.edition, *code.numbers)))
+        counts = (0,) if earlier.stored is None else earlier.stored.counts
+        return feed._replace(
+            splits=[PartItems(b"", None, count) for count in counts],
+            contents=[content] * len(counts),
+            name=f"output of stage {read.stage}",
+            salt=feed.key_of(content),
+        )
+
+
+def _with_numbers(content: SplitContent, code: FeedCode) -> SplitContent:
+    return content._replace(place=derive_key(content.place, *code.numbers)[:PLACE_DIGITS])
+
+
+def _by_source(split_input: SplitInput) -> list[SourceSplits]:
+    return [
+        SourceSplits(split_input.splits[start:end], split_input.contents[start:end])
+        for start, end in pairwise((0, *split_input.ends))
+    ]
+
+
+def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) -> list[str]:
+    sentences = []
+    if reused := [n for n, stored in lineage.reused.items() if stored.summary.phase == "done"]:
+        stages = f"stage{'s' if len(reused) > 1 else ''} {', '.join(map(str, reused))}"
+        sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
+    likely = _list_likely(lineage, feeds)
+    sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)
+    return sentences
+
+
+def _list_likely(lineage: Lineage, feeds: Sequence[_Found]) -> Iterator[_Found]:
+    """Yield the feeds that have splits, and of the two ways of a join only one.
+
+    While the small side has yet to run, that is the shuffle if it has entries from an earlier run.
+    """
+    guesses = dict.fromkeys(lineage.stages, True)
+    for feed in feeds:
+        if any(split.ranges for split in filter(None, feed.found.cached.splits)):
+            guesses[feed.read.unless_broadcast] = False
+    shown = (feed for feed in feeds if feed.is_known and feed.found.feed.splits)
+    return (feed for feed in shown if lineage.may_be_needed(feed.read, guesses))

@@ -1,0 +1,380 @@
+"""Lists the files of an input, on this machine and at remote addresses."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import urllib.parse
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.files.globbing import (
+    expand_pattern,
+    glob_files,
+    unique_files,
+    warn_of_links,
+)
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import (
+    ConfigError,
+    InputError,
+    InputMissingError,
+    InputUnreadableError,
+    is_missing_package,
+)
+from map_reduce.messages import FileText, Storage, TextFormat, UnreadFile
+from map_reduce.util.lazy import LazyModule
+from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    import glob
+
+    from map_reduce.readers import kinds as readers_kinds
+    from map_reduce.readers.storage import local, table_folders
+    from map_reduce.readers.storage import pipes as storage_pipes
+    from map_reduce.readers.storage.file_search import FoundFiles
+    from map_reduce.readers.storage.file_status import StoredFile
+else:  # only for files
+    glob = LazyModule("glob")
+    storage_pipes = LazyModule("map_reduce.readers.storage.pipes")
+    local = LazyModule("map_reduce.readers.storage.local")
+    table_folders = LazyModule("map_reduce.readers.storage.table_folders")
+    readers_kinds = LazyModule("map_reduce.readers.kinds")
+
+
+WARNINGS_MAX = 3
+"""The number of warnings about the files of one address."""
+
+_CHOSEN_KINDS = ("csv", "json", "array", "detected", "grouped", "separated")
+"""The kinds of records for which a README would pass as data."""
+
+
+def stat_file(path: str) -> os.stat_result:
+    """Return the file's status.
+
+    Raises:
+        InputMissingError: the file does not exist.
+        InputUnreadableError: the path is neither a regular file nor a pipe.
+    """
+    try:
+        status = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        if os.path.islink(path):
+            raise InputMissingError(
+                f"{path!r} is a link to {os.readlink(path)!r}, which does not exist"
+            ) from None
+        raise InputMissingError(f"no file {path!r}") from None
+    except OSError as error:
+        raise local.unreadable_error(path, error) from error
+    if stat.S_ISDIR(status.st_mode):
+        raise InputUnreadableError(
+            f"{path!r} is a directory; for the files in it pass {os.path.join(path, '*')!r}, "
+            f"for those in its subdirectories too {os.path.join(path, '**', '*')!r}"
+        )
+    if not stat.S_ISREG(status.st_mode) and not _is_pipe(path, status):
+        raise InputUnreadableError(
+            f"{path!r} is not a regular file; to read it here, pass its lines: open({path!r})"
+        )
+    return status
+
+
+def _is_pipe(path: str, status: os.stat_result) -> bool:
+    """Whether its size is unknown; the files in /proc have one of 0."""
+    is_virtual = path.startswith("/proc/") and not status.st_size
+    return path == storage_pipes.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
+
+
+def list_files(
+    paths: Iterable[str | os.PathLike[str]],
+    format: TextFormat,
+    skip_unreadable: bool,
+    names: dict[str, str],
+    storage_options: str = "",
+) -> FileInput:
+    """Expand paths, patterns and addresses into the files of one input."""
+    absolute_paths: list[str] = []
+    size_bytes = 0
+    pipes: list[str] = []
+    unread: list[UnreadFile] = []
+    errors: list[InputError] = []
+    user_paths = [
+        local_path(path) if local.is_address(path) else path for path in map(os.fsdecode, paths)
+    ]
+    addresses = [*filter(local.is_address, user_paths)]
+    remote_files = _RemoteFiles(addresses, format, storage_options, names)
+    groups: list[_PathMatches] = []
+    for path in user_paths:
+        try:
+            is_address = local.is_address(path)
+            group = remote_files.matches(path) if is_address else _match_local(path, format)
+            groups.append(_of_kind(group, format.rows.kind))
+        except InputMissingError as error:
+            if not skip_unreadable or glob.has_magic(path):
+                raise
+            errors.append(error)
+            unread.append(UnreadFile(_display_name(redact_argument(path)), str(error)))
+    for matching in _without_overlap(groups):
+        for match in matching:
+            try:
+                absolute, is_pipe, file_bytes = (
+                    _inspect_local(match) if isinstance(match, str) else remote_files.take(match)
+                )
+                absolute_paths.append(absolute)
+                size_bytes += file_bytes
+                if is_pipe:
+                    pipes.append(absolute)
+            except InputError as error:
+                if not skip_unreadable or is_missing_package(error):
+                    raise
+                errors.append(error)
+                name = (
+                    _display_name(match) if isinstance(match, str) else remote_files.name_of(match)
+                )
+                unread.append(UnreadFile(name, str(error)))
+    if errors and not absolute_paths:
+        raise errors[0]
+    stored = remote_files.stored
+    if readers_kinds.get_record_kind(format).is_table:
+        from map_reduce.readers.tables.partition_columns import find_text_partitions
+
+        named_in_full = (file for group in groups if not group.is_listed for file in group.files)
+        table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
+        if texts := find_text_partitions(absolute_paths):
+            format = replace(format, rows=replace(format.rows, texts=texts))
+            stored = {path: replace(file, format=format) for path, file in stored.items()}
+    other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
+    return FileInput(tuple(absolute_paths), format, *other_fields, remote_files.versions)
+
+
+class _PathMatches(msgspec.Struct, frozen=True):
+    """The files of one path. ``is_listed``: it is a pattern or a folder, not a file's name."""
+
+    path: str
+    files: Sequence[str | StoredFile]
+    is_listed: bool
+
+
+def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
+    """Leave out the files of a pattern that are of another kind."""
+    if len(group.files) < 2 or kind not in _CHOSEN_KINDS:
+        return group
+    from map_reduce.client.inputs.files.pattern_choice import (
+        choose_matches,  # late: few jobs need it
+    )
+
+    return replace(group, files=choose_matches(group.path, group.files, kind))
+
+
+def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:
+    """Yield the files of each path. A pattern loses the files that are named in full, or that a
+    different pattern has matched before it."""
+    if len(groups) < 2 or not any(group.is_listed for group in groups):
+        yield from (group.files for group in groups)
+        return
+    owners = {
+        _identity(file): "" for group in groups if not group.is_listed for file in group.files
+    }
+    for group in groups:
+        yield [
+            file
+            for file in group.files
+            if not group.is_listed or owners.setdefault(_identity(file), group.path) == group.path
+        ]
+
+
+def _identity(file: str | StoredFile) -> str:
+    """Return a text that is equal for all ways to write the path or address of a file."""
+    if isinstance(file, str):
+        return os.path.realpath(file)
+    scheme, _, rest = file.address.partition("://")
+    if scheme in WEB_SCHEMES:
+        return f"{scheme}://{urllib.parse.unquote(rest, errors='surrogateescape')}"
+    return f"{'s3' if scheme in S3_SCHEMES else scheme}://{rest}"
+
+
+def _match_local(path: str, format: TextFormat) -> _PathMatches:
+    """Return the files of a path or pattern, of a folder with saved results, or of a folder with a
+    table, as Spark and Dask save it."""
+    folder = os.path.expanduser(path)
+    is_table = readers_kinds.get_record_kind(format).is_table
+    if is_table and os.path.isdir(folder):
+        return _PathMatches(path, _list_table_folder(folder), is_listed=True)
+    if parts := _list_saved_parts(folder):
+        return _PathMatches(path, parts, is_listed=True)
+    files = expand_pattern(path)
+    is_listed = files not in ([path], [folder])
+    if is_table and is_listed:
+        files = [file for file in files if os.path.basename(file) not in table_folders.SUMMARIES]
+        _refuse_versioned_tables(files)
+        if not files:
+            raise InputMissingError(f"the pattern {path!r} matches no file with rows")
+    return _PathMatches(path, files, is_listed)
+
+
+def _list_saved_parts(folder: str) -> list[str]:
+    """Return the files of a folder if all are parts of a complete ``save``, in their order."""
+    names = (_list_folder(folder) if os.path.isdir(folder) else None) or []
+    if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
+        return []
+    names.sort(key=lambda name: (len(name), name))
+    return [os.path.join(folder, name) for name in names]
+
+
+def _list_table_folder(folder: str) -> list[str]:
+    """Return the files of the table in a local folder."""
+    links: list[str] = []
+    files = unique_files(sorted(set(glob_files(os.path.join(glob.escape(folder), "**"), links))))
+    warn_of_links(os.path.join(folder, "**"), links)
+    notes: list[str] = []
+    files = table_folders.table_files(folder, files, lambda paths: map(_read_magic, paths), notes)
+    _refuse_versioned_tables(files)
+    for note in notes:
+        warn(note)
+    return files
+
+
+def _read_magic(path: str) -> bytes | None:
+    try:
+        with local.open_file(path) as file:
+            return file.read_at(0, table_folders.MAGIC_BYTES)
+    except (InputError, OSError):
+        return None
+
+
+def _refuse_versioned_tables(files: list[str]) -> None:
+    """Check the folders above the files, also where links lead."""
+    real = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, files))}
+    paths = [os.path.join(real[folder], name) for folder, name in map(os.path.split, files)]
+    table_folders.refuse_versioned_tables(
+        [*paths, *map(os.path.realpath, filter(os.path.islink, files))],
+        lambda folders: map(_list_folder, folders),
+        lambda logs: (Path(log).read_bytes() for log in logs),
+    )
+
+
+def _list_folder(folder: str) -> list[str] | None:
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return None
+
+
+def _display_name(path: str) -> str:
+    return os.fsencode(os.path.abspath(path)).decode("utf-8", "backslashreplace")
+
+
+def encode_storage_options(storage_options: Mapping[str, Any] | None) -> str:
+    """Return the options for an fsspec file system as they are sent to nodes.
+
+    Raises:
+        ConfigError: an option cannot be sent.
+    """
+    if not storage_options:
+        return ""
+    try:
+        return msgspec.json.encode(storage_options).decode()
+    except TypeError as error:
+        raise ConfigError(
+            "storage_options are sent to the nodes, so they can only contain strings and numbers: "
+            f"{error}"
+        ) from None
+
+
+def local_path(address: str) -> str:
+    """Return the path in a ``file://`` address; other addresses stay as they are."""
+    scheme, _, path = address.partition("://")
+    if scheme.lower() != "file":
+        return address
+    path = path.removeprefix("localhost")
+    if not path.startswith("/"):
+        raise InputMissingError(
+            f"{redact_argument(address)!r} is not a file on this machine; write the full "
+            "path after file://, as in file:///data/a.txt"
+        )
+    return path if os.path.lexists(path) else urllib.parse.unquote(path)
+
+
+class _RemoteFiles:
+    """Looks up files at addresses, all together.
+
+    Args:
+        names: the addresses of all inputs of the job, by the names of their files.
+
+    Attributes:
+        stored: the files that were taken.
+        versions: see :class:`FileInput`.
+    """
+
+    def __init__(
+        self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
+    ) -> None:
+        self.stored: dict[str, FileText] = {}
+        self.versions: dict[str, bytes] = {}
+        self._listings: dict[str, FoundFiles] = {}
+        self._format = format
+        self._storage = Storage(options=options)
+        self._names = names
+        if addresses:
+            from map_reduce.readers.storage.file_search import find_all_files  # few jobs need it
+
+            is_table = readers_kinds.get_record_kind(format).is_table
+            self._listings = find_all_files(addresses, self._storage, as_tables=is_table)
+
+    def matches(self, address: str) -> _PathMatches:
+        """Return the files at an address, and warn of files that are left out."""
+        listing = self._listings[address]
+        for text in listing.warnings[:WARNINGS_MAX]:
+            warn(text)
+        return _PathMatches(address, listing.files, listing.is_listed)
+
+    def name_of(self, file: StoredFile) -> str:
+        """Return a name without secrets that no other address of the job has."""
+        name = first = public_name(file.address)
+        number = 1
+        while self._names.setdefault(name, file.address) != file.address:
+            number += 1
+            name = f"{first}#{number}"
+        return name
+
+    def take(self, file: StoredFile) -> tuple[str, bool, int]:
+        """Return the file's address, whether it can be read only as a whole, and its size. Raises
+        InputError."""
+        from map_reduce.readers.storage.file_status import storage_for, version_digest
+
+        if file.error is not None:
+            raise file.error
+        name, size = self.name_of(file), file.size or 0
+        options = storage_for(file, self._storage).options
+        storage = Storage("" if name == file.address else file.address, options)
+        self.stored[file.address] = FileText(
+            name, 0, size, 0, size, file.modified_ns, self._format, file.mark, storage
+        )
+        if file.version:
+            self.versions[file.address] = version_digest(file, storage)
+        in_ranges = file.in_ranges and not file.is_encoded(self._format)
+        return file.address, file.size is None or (size > 0 and not in_ranges), size
+
+
+def _inspect_local(path: str) -> tuple[str, bool, int]:
+    """Return the file's absolute path, whether it is a pipe, and its size.
+
+    Raises:
+        InputMissingError, InputUnreadableError: see :func:`stat_file`.
+        InputUnreadableError: its name is not valid UTF-8, so it cannot be sent to nodes.
+    """
+    absolute = os.path.abspath(path)
+    status = stat_file(absolute)
+    try:
+        absolute.encode()
+    except UnicodeEncodeError:
+        raise InputUnreadableError(
+            f"the name of {os.fsencode(absolute)!r} is not valid UTF-8, so it cannot be sent to "
+            "the workers; rename the file, or run Python in a UTF-8 locale"
+        ) from None
+    return absolute, _is_pipe(absolute, status), status.st_size

@@ -1,0 +1,408 @@
+"""Cuts text files into splits at line ends, with exact line numbers.
+
+A file can be cut without decoding it if the bytes of its line ends never mean anything else
+(``readers/lines.py``). Otherwise, or if the file is compressed, a node that opens the file itself
+gets all of it as one split. For nodes that cannot open it, the text is uncompressed, and re-encoded
+in UTF-8 if it could not be cut. Many small files can share a split if nodes open them themselves.
+
+To cut a file into several splits, its lines have to be counted: a pass of a tenth to a quarter of a
+second per gigabyte and processor. A file that is one split needs no pass.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.files.line_boundaries import line_cuts, line_starts, record_starts
+from map_reduce.client.inputs.files.small_files import group_small_files
+from map_reduce.client.inputs.items.item_splits import tapered_shares
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import InputError, is_missing_package
+from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
+from map_reduce.readers.kinds import detect_format, get_record_kind
+from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.lines import Lines, Undecodable
+from map_reduce.readers.split_reader import (
+    Text,
+    open_split,
+    read_downloaded_texts,
+    read_pipe_texts,
+    read_text_streams,
+)
+from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
+from map_reduce.readers.storage.unpacking import detect_packing
+
+if TYPE_CHECKING:
+    from map_reduce.readers.storage.range_reader import RemoteFile
+
+
+SPLITS_PER_SLOT = 4
+"""Splits of the usual size for each slot, if the two limits below allow that size."""
+
+
+SPLIT_BYTES_MIN = 1 << 20
+
+
+SPLIT_BYTES_MAX = 64 << 20
+
+
+REMOTE_SPLIT_BYTES_MIN = 8 << 20
+"""For a file at an address. Counting its lines means fetching it twice, so only larger files are
+cut, and only if there are few files."""
+
+
+SCANNED_PARTS_MAX = 8
+"""For a compressed file or an array: the process that reads the last part has to read all of it."""
+
+
+FAST_COMPRESSIONS = ("gzip", "zstd", "lz4")
+
+
+COMPRESSION_PROBE_BYTES = 4 << 20
+
+
+BLOCK_BYTES_MIN = 4 << 20
+
+
+BLOCK_BYTES_MAX = 16 << 20
+
+
+WHOLE_BYTES_MAX = 1 << 20
+"""A larger file that is a single record is not used in a sample of records."""
+
+
+class FilePlan(msgspec.Struct, frozen=True):
+    """The splits of some files, in order, for nodes that open the files themselves.
+
+    ``stamps`` has each file once, so that nodes can check that they see the same one. An empty file
+    has a stamp and no split. ``unread`` files are left out, as the input allows.
+    """
+
+    splits: tuple[FileText | FileTexts, ...]
+    stamps: tuple[FileStamp, ...]
+    total_bytes: int
+    unread: tuple[UnreadFile, ...] = ()
+
+    def texts(self) -> Iterator[FileText]:
+        """Yield the files, or the parts of files that are cut."""
+        for split in self.splits:
+            if isinstance(split, FileTexts):
+                yield from split.texts()
+            else:
+                yield split
+
+
+class TextBlock(msgspec.Struct, frozen=True):
+    """Whole lines of a file. ``data`` is uncompressed text that starts at byte ``start`` of the
+    uncompressed (or re-encoded) file, with line ``first_line`` (from 0). The other fields are those
+    of BlockText.
+    """
+
+    data: bytes
+    path: str
+    start: int
+    first_line: int
+    format: TextFormat
+    packed: bool = False
+    bytes_in: int = 0
+    """Bytes of the file or its part that were read up to the end of this block."""
+
+    def records(self, bytes_max: int) -> list[tuple[Any, Any, str, int]]:
+        """Return the first records with their keys, file and number, without those that cannot be
+        decoded."""
+        lines = Lines(self.path, self.format, self.start, keep_bad=True, is_sample=True)
+        kind = get_record_kind(self.format)
+        data = self.data[:bytes_max] if kind.is_text and kind.unit else self.data
+        if len(data) < len(self.data):
+            data = next(kind.whole(lines, [(data, 0), (self.data[bytes_max:], 0)]))[0]
+        return [
+            (number if kind.unit else self.path, record, self.path, number)
+            for numbers, records, _ in kind.read(lines, [(data, 0)], self.first_line)
+            for number, record in zip(numbers, records, strict=True)
+            if type(record) is not Undecodable
+        ]
+
+
+def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
+    """Cut the files into splits, a few for each of ``slots``.
+
+    Args:
+        numbered: whether line numbers are needed. To count them, most of each file is read.
+
+    Raises:
+        InputMissingError, InputUnreadableError: a file cannot be opened or read.
+        InputChangedError: a file became shorter while it was read.
+        InputEncodingError: a file that has to be cut clearly has another encoding.
+    """
+    size_bytes = max(1, files.size_bytes)
+    even_bytes = size_bytes // (slots * SPLITS_PER_SLOT)
+    local_bytes, remote_bytes = (
+        _clamp(even_bytes, SPLIT_BYTES_MIN, SPLIT_BYTES_MAX),
+        max(even_bytes, REMOTE_SPLIT_BYTES_MIN),
+    )
+    splits: list[FileText] = []
+    stamps: dict[str, FileStamp] = {}
+    unread = list(files.unread)
+    kind = get_record_kind(files.format)
+    total_bytes = 0
+    for number, path in enumerate(files.paths, 1):
+        try:
+            with open_input(path, files) as (file, whole, stamp):
+                if stamp is not None:
+                    stamps[path] = stamp
+                pieces = max(
+                    1, round(whole.end / (local_bytes if stamp is not None else remote_bytes))
+                )
+                if pieces > 1 and (kind.is_cut or kind.is_scanned):
+                    pieces = max(pieces, round(whole.end / SPLIT_BYTES_MAX))
+                    processes = round(slots * whole.end / size_bytes)
+                    if stamp is None:
+                        processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
+                    is_last = number == len(files.paths) and stamp is not None
+                    shares = tapered_shares(pieces, slots) if is_last else [1] * pieces
+                    splits += split_file(
+                        whole, file, shares, numbered=numbered, processes=processes
+                    )
+                elif whole.end or not kind.unit:
+                    splits.append(whole)
+                total_bytes += whole.end
+        except InputError as error:
+            if not files.skip_unreadable or is_missing_package(error):
+                raise
+            unread.append(UnreadFile(files.name_of(path), str(error)))
+    combined = _combine_small_files(splits, local_bytes, slots)
+    return FilePlan(combined, tuple(stamps.values()), total_bytes, tuple(unread))
+
+
+@contextlib.contextmanager
+def open_input(
+    path: str, files: FileInput
+) -> Iterator[tuple[OpenFile | RemoteFile, FileText, FileStamp | None]]:
+    """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
+    if (stored := files.stored.get(path)) is not None:
+        with open_split(stored) as file:
+            yield file, stored, None
+    else:
+        with open_file(path) as file:
+            yield file, *snapshot_file(path, file, files.format)
+
+
+def split_file(
+    whole: FileText,
+    file: OpenFile | RemoteFile,
+    shares: Sequence[int],
+    *,
+    numbered: bool = True,
+    processes: int = 1,
+) -> list[FileText]:
+    """Cut the file into parts of about these relative sizes, if possible; a table into even ones.
+
+    ``processes``: number of parts for a compressed file or an array.
+    """
+    path, size = whole.path, whole.end
+    kind: Any = get_record_kind(whole.format)
+    if not (kind.is_cut or kind.is_scanned):
+        return [whole]
+    if kind.is_table:
+        pieces = round(sum(shares) / shares[0])
+        return _splits_from_starts(whole, kind.parts(file, whole, pieces), whole.format)
+    try:
+        first = file.read_at(0, DETECTION_BYTES)
+        packing = detect_packing(first, path)
+        if packing and packing not in FAST_COMPRESSIONS:
+            return [whole]
+        if packing or kind.is_scanned:
+            return _split_by_scanning(whole, file, packing, processes)
+        format, start, line = detect_format(first, whole.format, path)
+        if get_record_kind(format).is_scanned:
+            return _split_by_scanning(whole, file, packing, processes)
+        ends = line_ends(format)
+        if ends.is_stateful:
+            return [whole]
+        arguments = file, path, size, shares
+        if not get_record_kind(format).follows_lines:
+            starts = record_starts(*arguments, format, start)
+        elif numbered or format.rows.kind:  # an error in a row is reported with its number
+            starts = line_starts(*arguments, ends, start)
+        else:
+            parts = _splits_from_starts(
+                whole, [(cut, 0) for cut in line_cuts(*arguments, ends, start)], format
+            )
+            later = (msgspec.structs.replace(part, is_numbered=False) for part in parts[1:])
+            return [*parts[:1], *later]
+    except OSError as error:
+        raise unreadable_error(path, error) from error
+    return _splits_from_starts(whole, [(start, line + number) for start, number in starts], format)
+
+
+def _splits_from_starts(
+    whole: FileText, starts: list[tuple[int, int]], format: TextFormat
+) -> list[FileText]:
+    next_starts = [*(start for start, _ in starts[1:]), *([whole.end] if starts else ())]
+    return [
+        msgspec.structs.replace(whole, start=start, end=end, first_line=number, format=format)
+        for (start, number), end in zip(starts, next_starts, strict=True)
+    ]
+
+
+def _split_by_scanning(
+    whole: FileText, file: OpenFile | RemoteFile, packing: str, processes: int
+) -> list[FileText]:
+    """Cut the text in a compressed file or an array into parts of about the same length.
+
+    Each process also has to uncompress or scan everything before its part. That takes little of the
+    time of mapping.
+    """
+    parts = min(processes, SCANNED_PARTS_MAX, whole.end // SPLIT_BYTES_MIN)
+    if parts < 2:
+        return [whole]
+    try:
+        texts = read_text_streams(whole, COMPRESSION_PROBE_BYTES)
+        text = next(texts, None)
+        if text is None or text.path != whole.path:  # an archive
+            return [whole]
+        ends = line_ends(text.format)
+        if ends.is_stateful or len(ends.mark) > 1 or not get_record_kind(text.format).follows_lines:
+            return [whole]
+        data, read = next(iter(text.pieces), (b"", 0))
+    except InputError:
+        return [whole]  # the reader reports the damage, and maps the text before it
+    text_bytes = len(data) * whole.end // read if data else 0
+    declared_bytes = 0
+    if packing == "gzip":
+        declared_bytes = int.from_bytes(file.read_at(whole.end - 4, 4), "little")
+    if text_bytes // 2 < declared_bytes < text_bytes * 2:  # a single file below 4 GiB
+        text_bytes = declared_bytes
+    if text_bytes < parts:
+        return [whole]
+    cuts = [text_bytes * part // parts for part in range(parts)]
+    shares = [whole.end * part // parts for part in range(parts + 1)]
+    return [
+        msgspec.structs.replace(whole, start=start, end=end, text_start=cut, text_end=next_cut)
+        for start, end, cut, next_cut in zip(shares, shares[1:], cuts, [*cuts[1:], 0], strict=False)
+    ]
+
+
+def _combine_small_files(
+    texts: list[FileText], split_bytes: int, slots: int
+) -> tuple[FileText | FileTexts, ...]:
+    """Return the splits; neighbouring whole files share one, as ``small_files.py`` explains."""
+    sizes = [text.end - text.start for text in texts]
+    run_ends: list[int] = []
+    for (whole, _), run in itertools.groupby(
+        texts, lambda text: (text.end - text.start == text.file_size, text.storage)
+    ):
+        length = len(list(run))
+        first = len(run_ends)
+        run_ends += [first + length] * length if whole else range(first + 1, first + length + 1)
+    as_one_file = round(sum(min(size, split_bytes) for size in sizes) / split_bytes)
+    groups = group_small_files(
+        sizes,
+        run_ends,
+        bytes_max=split_bytes * 3 // 2,  # a longer file is cut
+        splits_min=max(as_one_file, slots * SPLITS_PER_SLOT),
+    )
+    return tuple(
+        FileTexts.of([texts[index] for index in group]) if len(group) > 1 else texts[group.start]
+        for group in groups
+    )
+
+
+def read_file_blocks(
+    files: FileInput, slots: int, block_bytes: int = 0
+) -> Iterator[TextBlock | UnreadFile]:
+    """Yield the uncompressed text of the files, in order, in blocks of whole lines; reads on
+    demand. Unless ``block_bytes`` is given, their size depends on the number of slots.
+
+    Raises:
+        InputMissingError, InputUnreadableError: a file cannot be opened, read or uncompressed.
+        InputEncodingError: a file that has to be re-encoded is not in its encoding; the message has
+            the position in the uncompressed file.
+    """
+    block_bytes = block_bytes or _clamp(
+        files.size_bytes // (slots * SPLITS_PER_SLOT), BLOCK_BYTES_MIN, BLOCK_BYTES_MAX
+    )
+    yield from files.unread
+    for path in files.paths:
+        try:
+            if path in files.pipes:
+                stored = files.stored.get(path)
+                texts = (
+                    read_pipe_texts(path, files.format, block_bytes)
+                    if stored is None
+                    else read_downloaded_texts(stored, block_bytes)
+                )
+            else:
+                with open_input(path, files) as (_, whole, _):
+                    pass
+                texts = read_text_streams(whole, block_bytes)
+            for text in texts:
+                try:
+                    yield from to_blocks((text,))
+                except InputError as error:
+                    is_whole = text.path == files.name_of(path)
+                    if not files.skip_unreadable or is_whole or is_missing_package(error):
+                        raise
+                    yield UnreadFile(text.path, str(error))  # an archive can have more files
+        except InputError as error:
+            if not files.skip_unreadable or is_missing_package(error):
+                raise
+            yield UnreadFile(files.name_of(path), str(error))
+
+
+def read_split_blocks(split: FileText, block_bytes: int) -> Generator[TextBlock, None, None]:
+    """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
+    return to_blocks(read_text_streams(split, block_bytes))
+
+
+def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
+    """Yield the texts in blocks of whole records."""
+    for path, format, start, number, pieces, packed in texts:
+        lines = Lines(path, format, start, packed=packed)
+        kind = get_record_kind(format)
+        is_stateful = lines.ends.is_stateful and kind.is_text
+        if is_stateful:
+            utf_8 = {"encoding": "utf-8", "errors": "surrogatepass"}  # keeps lone surrogates
+            format = msgspec.structs.replace(format, **utf_8, compression="", line_end="\n")
+        for data, bytes_in in kind.whole(lines, pieces):
+            if is_stateful:
+                ended = data.endswith(lines.ends.mark)
+                text = "\r\n".join([*lines.decoded(data), *([""] if ended else [])])
+                data = text.encode("utf-8", "surrogatepass")
+            yield TextBlock(data, path, start, number, format, packed, bytes_in)
+            start += len(data)
+            number += kind.count(lines, data)
+
+
+def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[TextBlock]:
+    """Yield a few lines from about ``places`` places; more places if there are many files.
+
+    Only a little of the files is read, so the line numbers are estimates.
+    """
+    total = files.size_bytes
+    is_line = get_record_kind(files.format).unit
+    for path in files.paths[:: -(-len(files.paths) // places) or 1]:
+        with open_input(path, files) as (file, whole, _):
+            share = max(1, round(places * whole.end / max(1, total)))
+            if is_line:
+                parts = split_file(whole, file, [1] * share, numbered=False) if whole.end else []
+            else:
+                parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
+        for part in parts:
+            if block := next(read_split_blocks(part, bytes_max), None):
+                if not part.is_numbered:
+                    lines = line_ends(block.format).count(block.data)
+                    first_line = part.start * lines // max(1, len(block.data))
+                    block = msgspec.structs.replace(block, first_line=first_line)
+                yield block
+
+
+def _clamp(value: int, low: int, high: int) -> int:
+    return max(low, min(value, high))

@@ -1,0 +1,1 @@
+"""Cuts lists and iterators into splits."""

@@ -1,0 +1,258 @@
+"""Looks at samples of a job's files for what a task cannot tell from its own split.
+
+These are the decimal mark of a column, and whether the files spell their names alike. The answers
+become part of the map function and of the files' format. So all tasks use the same ones, however
+the files are cut, and the cache tells results for different answers apart.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.files.file_splits import TextBlock, to_blocks
+from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
+from map_reduce.client.inputs.recognition.decimal_marks import (
+    ColumnSample,
+    choose_mark,
+    count_signs,
+)
+from map_reduce.client.inputs.recognition.notices import (
+    describe_format,
+    describe_guesses,
+    tell_recognised,
+)
+from map_reduce.errors import InputError
+from map_reduce.maps import Fields
+from map_reduce.messages import BlockText, TextFormat
+from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
+from map_reduce.readers.storage.local import open_file
+from map_reduce.session.cluster import Session
+from map_reduce.util.column_names import find_name, fold_name
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN
+
+FILES_MAX = 24
+"""Of more files, this many are looked at, from the first to the last."""
+
+REMOTE_FILES_MAX = 2
+
+PLACES = 8
+"""The places that are read after the beginnings, in all files together; at least one in each."""
+
+PLACE_BYTES = 1 << 13
+
+PIPE_BYTES = 1 << 16
+
+_NAMED_KINDS = ("csv", "workbook")
+
+_SAMPLED_KINDS = ("", "json", "array", "detected", *_NAMED_KINDS)
+
+_PEEKED_KINDS = ("csv", "detected")
+"""Pipes of these kinds are sampled at their beginning."""
+
+
+class _FileSample(NamedTuple):
+    name: str
+    format: TextFormat
+    records: list[Any]
+    findings: list[str]
+    """What its reader has recognised."""
+
+
+def recognise(
+    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+) -> tuple[list[AnyInput], Any]:
+    """Return the inputs and their map function with what was recognised, and tell the user."""
+    fields = function if type(function) is Fields else None
+    needs_mark = fields is not None and fields.is_number and not fields.decimal
+    samples = [
+        sample
+        for source in sources
+        if isinstance(source, FileInput)
+        and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else _NAMED_KINDS)
+        for sample in _sample_files(source, with_records=needs_mark)
+    ]
+    findings = _describe(sources, samples, [fields] if fields else [])
+    if differing := _find_other_spelling(samples):
+        sources = [_with_any_spelling(source) for source in sources]
+        if fields is None:
+            findings["names that other files spell differently (header=, --header)"] = differing
+    if fields is not None and needs_mark:
+        mark = _find_given_mark(sources) or _choose_mark(samples, [fields], findings)
+        mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
+        function = fields.with_decimal(mark) if mark else fields
+    _tell(access, findings)
+    return [*sources], function
+
+
+def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields]) -> str:
+    """Return one decimal mark for the values of several functions. The user is told of it in
+    the line of the next :func:`recognise`."""
+    if files.format.rows.kind not in _SAMPLED_KINDS:
+        return UNKNOWN
+    samples = [*_sample_files(files, with_records=True)]
+    findings = _describe([files], samples, columns)
+    mark = _choose_mark(samples, columns, findings)
+    access.untold_findings |= findings
+    return mark
+
+
+def _describe(
+    sources: Sequence[AnyInput], samples: list[_FileSample], columns: Sequence[Fields]
+) -> dict[str, str]:
+    """Return the findings, each with the first file that has it."""
+    findings = {
+        text: source.name_of(source.paths[0])
+        for source in sources
+        if isinstance(source, FileInput) and source.paths
+        for text in describe_format(source)
+    }
+    for sample in samples:
+        for text in (*sample.findings, *_describe_spellings(sample, columns)):
+            findings.setdefault(text, sample.name)
+    return findings
+
+
+def _tell(access: Session | None, findings: dict[str, str]) -> None:
+    if access is not None and (findings := access.untold_findings | findings):
+        access.untold_findings = {}
+        first, *others = dict.fromkeys(findings.values())
+        tell_recognised(access, first, findings, has_others=bool(others))
+
+
+def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
+    peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
+    paths = [path for path in files.paths if path not in files.pipes]
+    # A later pipe may have no writer until the first one is read.
+    paths += [path for path in files.pipes[:1] if peeks and path not in files.stored]
+    count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
+    for index in range(count):
+        path = paths[index * (len(paths) - 1) // max(1, count - 1)]
+        with suppress(InputError, OSError):  # the job reads the entire file and reports the error
+            yield from _sample_file(files, path, -(-PLACES // count) if with_records else 0)
+
+
+def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSample]:
+    whole = files.stored.get(path)
+    if whole is None and path not in files.pipes:
+        with open_file(path) as file:
+            whole = snapshot_file(path, file, files.format)[0]
+    if whole is None:
+        texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
+    else:
+        texts = read_text_streams(whole, PLACE_BYTES)
+    with closing(texts):
+        begun = ((text, block) for text in texts for block in to_blocks((text,)))
+        if (beginning := next(begun, None)) is None:
+            return
+    text, first = beginning
+    findings = describe_guesses(first.format)
+    if isinstance(text.pieces, ConvertedText):
+        findings += text.pieces.findings
+    pieces = [first] if places else []
+    ends, after = line_ends(first.format), first.start + len(first.data)
+    is_converted = first.packed or first.format.rows.kind == "items"
+    if whole and places and not (is_converted or path in files.stored) and after < whole.end:
+        starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
+        with open_file(path) as file:
+            for place in starts:  # they do not overlap, so that no cell counts twice
+                start = max(after - 4, place, 0) // 4 * 4
+                data = file.read_at(start, min(PLACE_BYTES + 4, whole.end - start))
+                end = len(data) if start + len(data) == whole.end else ends.last(data)
+                skipped = after - start if start <= after else ends.first(data)
+                pieces.append(replace(first, data=data[skipped:end]))
+                after = max(after, start + end)
+    records = [record for piece in pieces for record in _read_records(piece)]
+    yield _FileSample(first.path, first.format, records, findings)
+
+
+def _read_records(block: TextBlock) -> list[Any]:
+    try:
+        return [record for _, record, *_ in block.records(len(block.data))]
+    except InputError:  # the place begins or ends within a quoted field
+        return []
+
+
+def _describe_spellings(sample: _FileSample, columns: Sequence[Fields]) -> Iterator[str]:
+    for name in (name for fields in columns for name in fields.all):
+        if (found := find_name(name, sample.format.rows.columns)) not in (None, name):
+            yield f"{found!r} as {name!r} (header=, --header)"
+
+
+def _find_other_spelling(samples: list[_FileSample]) -> str:
+    """Return the first file that spells a name differently than an earlier one, or ""."""
+    known: dict[str, str] = {}
+    for sample in samples:
+        columns = sample.format.rows.columns
+        if any(known.get(fold_name(name), name) not in columns for name in columns):
+            return sample.name
+        known |= {fold_name(name): name for name in columns}
+    return ""
+
+
+def _with_any_spelling(source: AnyInput) -> AnyInput:
+    if not (isinstance(source, FileInput) and source.format.rows.kind in _NAMED_KINDS):
+        return source
+    format = replace(source.format, rows=replace(source.format.rows, any_spelling=True))
+    stored = {path: replace(text, format=format) for path, text in source.stored.items()}
+    return replace(source, format=format, stored=stored)
+
+
+def _find_given_mark(sources: Sequence[AnyInput]) -> str:
+    """Return the mark that the user has named for the inputs; EITHER if they differ in that."""
+    marks = set()
+    for source in sources:
+        if isinstance(source, FileInput):
+            marks.add(source.format.rows.decimal)
+        elif isinstance(source, RingInput):
+            texts = (split for split in source.splits if isinstance(split, BlockText))
+            marks.update(text.format.rows.decimal for text in texts)
+    return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+
+
+def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
+    """Whether CSV in the ring, of which there is no sample, may well have decimal commas."""
+    splits = (split for one in sources if isinstance(one, RingInput) for split in one.splits)
+    texts = (split for split in splits if isinstance(split, BlockText))
+    return any(text.format.rows.separator.startswith(";") for text in texts)
+
+
+def _choose_mark(
+    samples: list[_FileSample], columns: Sequence[Fields], findings: dict[str, str]
+) -> str:
+    """Return the decimal mark for all files, and add to ``findings`` what is worth telling."""
+    places = [(sample, fields) for sample in samples for fields in columns]
+    sampled = [_sample_column(sample, fields) for sample, fields in places]
+    mark = choose_mark(sampled)
+    for (sample, fields), column in zip(places, sampled, strict=True):
+        if marks := _describe_mark(mark, column):
+            findings.setdefault(f"{marks} in {fields.value!r} (decimal=, --decimal)", sample.name)
+    return mark
+
+
+def _sample_column(sample: _FileSample, fields: Fields) -> ColumnSample:
+    texts = Counter(cell for cell in fields.find_values(sample.records) if type(cell) is str)
+    rows = (record.values() if isinstance(record, dict) else record for record in sample.records)
+    tables = (row for row in rows if hasattr(row, "__iter__") and not isinstance(row, str))
+    cells = Counter(cell for row in tables for cell in row if type(cell) is str)
+    separator = sample.format.rows.separator or fields.separator or ""
+    return ColumnSample(texts, cells - texts, separator.startswith(";"))
+
+
+def _describe_mark(mark: str, column: ColumnSample) -> str:
+    """Name the marks with which a column is read; "" if it plainly has decimal points, or none."""
+    signs = count_signs(column.texts)
+    if mark == EITHER:
+        both = "decimal points and commas" if signs.points else MARK_NAMES[","]
+        return both if signs.commas else ""
+    if mark == ",":
+        return MARK_NAMES[","] if signs.commas or signs.doubtful else ""
+    has_commas = any("," in text for text in column.texts)
+    return MARK_NAMES["."] if (has_commas if signs.points else signs.doubtful) else ""

@@ -1,0 +1,61 @@
+"""Cuts items into chunks that a later run makes again, and describes their contents.
+
+A chunk's end depends only on the items before it, so a list that has grown keeps all of its chunks
+but the last. Sizes are the smallest one times a power of two, and a chunk ends at a multiple of its
+size. So if an item of another length changes the size of one chunk, later ends stay where they are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from map_reduce.client.inputs.items.item_splits import (
+    CHUNK_BYTES_TARGET,
+    batch_reader,
+    pickle_chunks,
+)
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
+from map_reduce.fingerprints import fingerprint_items
+from map_reduce.messages import InlineItems
+from map_reduce.shipping.items import unpickle
+from map_reduce.util.lazy import LazyLogger
+
+log = LazyLogger(__name__)
+
+CHUNKS_PER_DOUBLING = 32
+"""A chunk has between 1/64 and 1/32 as many items as there are before it."""
+
+
+def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:
+    """Yield the items in order, in pickled chunks.
+
+    Raises as :func:`~map_reduce.client.inputs.items.item_splits.item_chunks`.
+    """
+    take = batch_reader(items)
+    size = smallest = items_per_chunk + -items_per_chunk % items.multiple
+    index = 0
+    while batch := take(size - index % size):
+        data_bytes = 0
+        for chunk in pickle_chunks(batch, index, items.keyed):
+            data_bytes += len(chunk.data)
+            yield chunk
+        index += len(batch)
+        most = min(index // CHUNKS_PER_DOUBLING, CHUNK_BYTES_TARGET * len(batch) // data_bytes)
+        size = smallest << max(0, (most // smallest).bit_length() - 1)
+
+
+def describe_chunk(chunk: InlineItems) -> SplitContent | None:
+    """Return the content of a chunk that was just pickled; None if its items have no fingerprint.
+
+    It is taken from a copy, which is what ``map`` gets: pickling uses up iterators within items.
+    """
+    try:
+        fingerprint = fingerprint_items(unpickle(chunk.data))
+    except MemoryError:
+        raise
+    except Exception as error:  # noqa: BLE001  a user's unpickling code can raise anything
+        log.info("the items from %d on are not cached: %r", chunk.first_index, error)
+        return None
+    digest = digest_values("items", fingerprint.digest, chunk.first_index, chunk.keyed)
+    return SplitContent(digest, tokens=fingerprint.tokens)

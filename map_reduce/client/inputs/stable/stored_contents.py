@@ -1,0 +1,80 @@
+"""Describes the contents of splits that are in the ring: datasets, and the results of jobs.
+
+They are known by their bytes. The bytes of a pickle say everything only if it has plain values,
+because the code of a class can change while its name stays.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.inputs.files.file_splits import TextBlock
+from map_reduce.client.inputs.kinds import RingInput
+from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
+from map_reduce.client.inputs.stable.stable_files import describe_block
+from map_reduce.messages import BlockItems, BlockText, InlineItems, PartItems, Split
+from map_reduce.messages.splits import get_split_block
+from map_reduce.readers.storage.stamps import hash_bytes
+
+_VALUE_TYPES = {
+    "builtins": {"bytearray", "complex", "frozenset", "range", "set"},
+    "collections": {"Counter", "OrderedDict", "deque"},
+    "datetime": {"date", "datetime", "time", "timedelta", "timezone"},
+    "decimal": {"Decimal"},
+    "fractions": {"Fraction"},
+    "uuid": {"UUID"},
+    "map_reduce.readers.frames": {"rows_of"},
+}
+"""What a plain pickle can name, by modules."""
+
+
+def describe_stored(source: RingInput) -> Iterator[SplitContent | None]:
+    """Yield the content of each split, for which its block is fetched. Raises ClusterError."""
+    with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
+        for split in source.splits:
+            if (ref := get_split_block(split)) is None:
+                yield _describe(split, b"")
+            elif source.fetch_block is None:
+                yield None
+            else:
+                path = source.fetch_block(ref, Path(folder, "block"))
+                yield _describe(split, path.read_bytes())
+                path.unlink()
+
+
+def _describe(split: Split, block: bytes) -> SplitContent | None:
+    if isinstance(split, BlockText):
+        text = TextBlock(block, split.path, split.start, split.first_line, split.format)
+        return describe_block(text)
+    if isinstance(split, PartItems):
+        data, reading = block or split.inline, ("pairs", split.has_origins)
+    elif isinstance(split, InlineItems | BlockItems) and not split.picked:
+        data = split.data if isinstance(split, InlineItems) else block
+        reading = ("pickled items", split.keyed)
+    else:
+        return None
+    if not _is_plain(data):
+        return None
+    return SplitContent(digest_values(reading, split.first_index, hash_bytes(data)))
+
+
+def _is_plain(pickles: bytes) -> bool:
+    file = io.BytesIO(pickles)
+    try:
+        while file.tell() < len(pickles):
+            _PlainUnpickler(file).load()
+    except (pickle.UnpicklingError, EOFError):
+        return False
+    return True
+
+
+class _PlainUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if name not in _VALUE_TYPES.get(module, ()):
+            raise pickle.UnpicklingError(f"{module}.{name} is not the type of a plain value")
+        return super().find_class(module, name)

@@ -1,0 +1,114 @@
+"""Checks the arguments of a pipeline's steps when they are written, and names them for people."""
+
+from __future__ import annotations
+
+import operator
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from msgspec.structs import asdict
+
+from map_reduce import maps
+from map_reduce.calls import CallPolicy, choose_policy, is_async
+from map_reduce.errors import ConfigError, FunctionError, shortened, shown
+from map_reduce.execution.pipeline.plan import ItemKey
+from map_reduce.job import Options
+from map_reduce.util.environment import PACKAGE_FOLDER
+
+NAME_CHARACTERS_MAX = 40
+
+
+def find_user_line() -> str:
+    """Return the file and line of the user's code that is calling this library."""
+    frame = sys._getframe()
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+        if frame.f_globals.get("__package__") == "map_reduce.cli":
+            return "the command line"
+        frame = frame.f_back
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+def name_call(method: str, *arguments: Any) -> str:
+    """Return a step as people would write it, such as "filter(is_paid)"."""
+    names = ", ".join(_name_argument(argument) for argument in arguments if argument is not None)
+    return f"{method}({shortened(names, NAME_CHARACTERS_MAX)})"
+
+
+def _name_argument(argument: Any) -> str:
+    if isinstance(argument, partial):
+        return _name_argument(argument.func)
+    if isinstance(argument, dict | tuple):
+        return ", ".join(map(repr, argument))
+    if isinstance(argument, maps.Fields | maps.MatchedGroups | maps.Matches):
+        return argument.__qualname__
+    if callable(argument):
+        name = getattr(argument, "__name__", None) or getattr(argument, "name", None)
+        return name.strip("<>") if isinstance(name, str) else type(argument).__name__
+    return repr(argument)
+
+
+def check_function(method: str, function: Any, *, can_be_async: bool = False) -> Callable[..., Any]:
+    """Return the function of a step. Raises FunctionError if it is none."""
+    if not callable(function):
+        raise FunctionError(
+            f"{method} needs a function, not {type(function).__name__} ({shown(function)})"
+        )
+    if not can_be_async and is_async(function):
+        raise FunctionError(
+            f"{method} got an async function, which only map, flat_map, filter and map_batches "
+            "can call; compute what you need in one of these steps"
+        )
+    checked: Callable[..., Any] = function
+    return checked
+
+
+def choose_step_policy(
+    method: str, function: Any, concurrency: object, rate: object, retry: object
+) -> CallPolicy | None:
+    """Return how the function of a step is called. Raises FunctionError or ConfigError."""
+    check_function(method, function, can_be_async=True)
+    policy = choose_policy(function, concurrency, rate, retry)
+    if policy is not None and maps.is_ready_made(function):
+        raise ConfigError(
+            f"{name_call(method, function)}: a ready-made function waits for nothing; leave out "
+            "concurrency, rate and retry"
+        )
+    return policy
+
+
+def check_key(method: str, key: Any) -> ItemKey:
+    """Return the key of a step, as a plan holds it. Raises FunctionError if it is none."""
+    if key is None or type(key) is int or isinstance(key, str):
+        return key
+    if callable(key):
+        return check_function(method, key)
+    if isinstance(key, list | tuple) and key and all(isinstance(n, str | int) for n in key):
+        return tuple(key)
+    raise FunctionError(
+        f"the key of {method} is {shown(key)}; it can be a function, the name of a column, or a "
+        "list of names"
+    )
+
+
+def check_count(method: str, count: Any, least: int = 0) -> int:
+    """Return a number of items. Raises ConfigError if it is none."""
+    if not hasattr(count, "__index__") or isinstance(count, bool) or count < least:
+        raise ConfigError(f"{method} needs a whole number, at least {least}, not {shown(count)}")
+    return operator.index(count)
+
+
+def merge_options(one: Options, other: Options) -> Options:
+    """Return the options for a pipeline with two inputs. Raises ConfigError if they conflict."""
+    defaults, merged = asdict(Options()), asdict(one)
+    for name, value in asdict(other).items():
+        if merged[name] == defaults[name]:
+            merged[name] = value
+        elif value not in (merged[name], defaults[name]):
+            raise ConfigError(
+                f"one input has {name}={merged[name]!s} and the other {name}={value!s}, but "
+                "options hold for a whole pipeline; give both the same value"
+            )
+    return Options(**merged)

@@ -1,0 +1,610 @@
+"""``Pipeline``: the steps that users can apply to their data, and the actions that run them."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args, overload
+
+from map_reduce import maps, reducers
+from map_reduce.calls import Retry
+from map_reduce.client.inputs.describe import list_inputs
+from map_reduce.client.pipeline import explain, steps
+from map_reduce.client.pipeline.arguments import (
+    check_count,
+    check_function,
+    check_key,
+    choose_step_policy,
+    find_user_line,
+    merge_options,
+    name_call,
+)
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
+from map_reduce.client.pipeline.planner import Planned, plan_pipeline, with_stored_groups
+from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.errors import BadKeyError, ConfigError, FunctionError, did_you_mean, shown
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.outputs import choose_best
+from map_reduce.job import Options, check_combiner, check_options
+from map_reduce.util.lazy import LazyModule
+from map_reduce.util.ordering import IncomparableError
+from map_reduce.util.user_warnings import one_run
+from map_reduce.writers.formats import check_header
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline import placing, preview
+    from map_reduce.client.results import destinations
+    from map_reduce.writers import arrow_table
+    from map_reduce.writers import items as item_formats
+else:  # few pipelines need them
+    destinations = LazyModule("map_reduce.client.results.destinations")
+    placing = LazyModule("map_reduce.client.pipeline.placing")
+    preview = LazyModule("map_reduce.client.pipeline.preview")
+    arrow_table = LazyModule("map_reduce.writers.arrow_table")
+    item_formats = LazyModule("map_reduce.writers.items")
+
+T_co = TypeVar("T_co", covariant=True)
+U = TypeVar("U")
+K = TypeVar("K")
+V = TypeVar("V")
+
+Columns = str | int | Sequence[str | int]
+"""The name of a column, or several. An int is a position in a tuple or list."""
+
+KeyOf = Callable[[U], Any] | Columns
+"""A function that returns an item's key, or the columns that are its key."""
+
+AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
+"""The result of an ``async def`` function that returns or yields items."""
+
+BEST_ITEMS_MAX = 100_000
+"""For up to this many first items of a sort, each task only keeps its best ones."""
+
+
+def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
+    """Return the pipeline of an input; see :meth:`ServerInterface.read`."""
+    options = Options() if options is None else check_options(options)
+    for limit in ("concurrency", "rate", "retry"):
+        if (value := getattr(options, limit)) is not None:
+            raise ConfigError(
+                f"in a pipeline, {limit} belongs to the step that makes the calls; leave it out of "
+                f"the options, and write .map(function, {limit}={shown(value)})"
+            )
+    if isinstance(data, Pipeline):
+        return Pipeline(data._runner, data._step, merge_options(data._options, options))
+    if isinstance(data, list | tuple) and data and isinstance(data[0], Pipeline):
+        return functools.reduce(Pipeline.concat, (read(runner, part, options) for part in data))
+    sources = tuple(map(runner.open_source, list_inputs(data)))
+    name = f"read({', '.join(source.name for source in sources[:3])})"
+    return Pipeline(runner, steps.ReadStep(name, find_user_line(), (), sources), options)
+
+
+class Pipeline(Generic[T_co]):
+    """Items, and steps on them that have not run yet. Get one from :meth:`ServerInterface.read`.
+
+    A pipeline means what the same steps mean on a list. Each step returns a new pipeline, and each
+    action, such as :meth:`collect`, runs it from its input.
+
+    Wherever a key is asked for, it can be a function, the name of a column, or a list of names.
+    Actions raise as ``startup`` and :meth:`JobHandle.result` do.
+    """
+
+    __slots__ = ("_options", "_runner", "_step")
+
+    def __init__(self, runner: PipelineRunner, step: steps.Step, options: Options) -> None:
+        self._runner = runner
+        self._step = step
+        self._options = options
+
+    def __repr__(self) -> str:
+        return explain.describe_steps(self._step)
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a pipeline runs only in the program that has made it")
+
+    @overload
+    def map(
+        self,
+        function: Callable[[T_co], Coroutine[Any, Any, U]],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[[T_co], U],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]: ...
+
+    @overload
+    def map(self, function: maps.Fields) -> Pipeline[tuple[Any, Any]]: ...
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]:
+        """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
+
+        The function can be ``async def``. ``docs/calls.md`` explains the other arguments.
+
+        Args:
+            concurrency: the most calls in flight, in the whole job.
+            rate: the most calls in a time, in the whole job, such as "600/min".
+            retry: when to call again for an item: a :class:`Retry`, or its ``attempts``.
+        """
+        name = name_call("map", function)
+        policy = choose_step_policy("map", function, concurrency, rate, retry)
+        if isinstance(function, maps.Fields):
+            return self._apply(name, plan.ApplyReadyMade(function))
+        if maps.is_ready_made(function):
+            raise FunctionError(
+                f"{name}: this function gives a list of pairs for each item; "
+                f"write {name_call('flat_map', function)}"
+            )
+        if policy is not None:
+            return self._apply(name, plan.CallItems(function, policy, "map"))
+        return self._apply(name, plan.MapItems(function))
+
+    def filter(
+        self,
+        function: Callable[[T_co], object],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[T_co]:
+        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`."""
+        name = name_call("filter", function)
+        if policy := choose_step_policy("filter", function, concurrency, rate, retry):
+            return self._apply(name, plan.CallItems(function, policy, "filter"))
+        return self._apply(name, plan.FilterItems(function))
+
+    @overload
+    def flat_map(
+        self,
+        function: Callable[[T_co], Iterable[U] | AsyncItems[U]],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]: ...
+
+    @overload
+    def flat_map(
+        self, function: Callable[[Any, T_co], list[tuple[K, V]]]
+    ) -> Pipeline[tuple[K, V]]: ...
+
+    def flat_map(
+        self,
+        function: Callable[..., Any],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]:
+        """Replace each item by the items that ``function(item)`` returns or yields.
+
+        A text or a dict is an error, because its characters or keys are rarely what is meant.
+        A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other arguments,
+        see :meth:`map`.
+        """
+        name = name_call("flat_map", function)
+        if policy := choose_step_policy("flat_map", function, concurrency, rate, retry):
+            return self._apply(name, plan.CallItems(function, policy, "flat_map"))
+        if maps.is_ready_made(function):
+            return self._apply(name, plan.ApplyReadyMade(function))
+        return self._apply(name, plan.FlatMapItems(function))
+
+    def map_batches(
+        self,
+        function: Callable[[list[T_co]], Iterable[U] | AsyncItems[U]],
+        size: int = 1000,
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[U]:
+        """Replace each list of ``size`` items by the items that ``function(list)`` returns.
+
+        The last batch of each task can be shorter. A task that leaves a bad record out maps its
+        records in batches of one, to find it.
+
+        With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
+        that fails, the whole batch is one bad record.
+        """
+        name = name_call("map_batches", function)
+        policy = choose_step_policy("map_batches", function, concurrency, rate, retry)
+        size = check_count("the size of map_batches", size, 1)
+        if policy is not None:
+            return self._apply(name, plan.CallItems(function, policy, "flat_map", size))
+        return self._apply(name, plan.MapBatches(function, size))
+
+    def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
+        """Keep each item with the probability ``fraction``.
+
+        The same ``seed`` chooses the same items of an input, on any cluster and in any folder.
+        Without one, it follows from ``Options(seed=)``. Without that too, a seed is drawn now, so
+        all runs of this pipeline have the same sample.
+        """
+        if type(fraction) not in (int, float) or not 0 <= fraction <= 1:
+            raise ConfigError(f"sample needs a fraction between 0 and 1, not {shown(fraction)}")
+        has_seed = seed is not None
+        if seed is None:
+            seed = int.from_bytes(os.urandom(8), "big")
+        elif not hasattr(seed, "__index__"):
+            raise ConfigError(f"the seed of sample is a whole number, not {shown(seed)}")
+        operation = plan.SampleItems(fraction, int(seed))
+        return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
+
+    def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
+        """Return these items, and then those of ``other``."""
+        return self._then(steps.ConcatStep, "concat()", other=other)
+
+    def rebalance(self) -> Pipeline[T_co]:
+        """Store the items, so that all workers can share the slow steps that follow.
+
+        Use it after a ``flat_map`` that makes many items of few records.
+        """
+        return self._then(steps.RebalanceStep, "rebalance()")
+
+    @overload
+    def group_by(self, key: Callable[[T_co], K]) -> Pipeline[tuple[K, list[T_co]]]: ...
+
+    @overload
+    def group_by(self, key: Columns) -> Pipeline[tuple[Any, list[T_co]]]: ...
+
+    def group_by(self, key: KeyOf[T_co]) -> Pipeline[tuple[Any, list[T_co]]]:
+        """Give a (key, items) pair for each key. Each list is in the order of the input."""
+        by = check_key("group_by", key)
+        return self._then(steps.GroupStep, name_call("group_by", by), by)
+
+    @overload
+    def count_by(self, key: None = None) -> Pipeline[tuple[T_co, int]]: ...
+
+    @overload
+    def count_by(self, key: Callable[[T_co], K]) -> Pipeline[tuple[K, int]]: ...
+
+    @overload
+    def count_by(self, key: Columns) -> Pipeline[tuple[Any, int]]: ...
+
+    def count_by(self, key: KeyOf[T_co] | None = None) -> Pipeline[tuple[Any, int]]:
+        """Give a (key, number of items) pair for each key. Without a key, count equal items."""
+        by = check_key("count_by", key)
+        return self._then(steps.CountStep, name_call("count_by", by), by)
+
+    @overload
+    def reduce_by_key(
+        self: Pipeline[tuple[K, V]],
+        reduce: Callable[[K, list[V]], U],
+        combine: Callable[[Any, list[Any]], Any] | None = None,
+    ) -> Pipeline[tuple[K, U]]: ...
+
+    @overload
+    def reduce_by_key(
+        self: Pipeline[tuple[K, V]], reduce: Mapping[str, Callable[[Any, list[Any]], Any]]
+    ) -> Pipeline[tuple[K, dict[str, Any]]]: ...
+
+    @overload
+    def reduce_by_key(
+        self: Pipeline[list[Any]],
+        reduce: Callable[[Any, list[Any]], Any] | Mapping[str, Callable[[Any, list[Any]], Any]],
+        combine: Callable[[Any, list[Any]], Any] | None = None,
+    ) -> Pipeline[tuple[Any, Any]]: ...
+
+    def reduce_by_key(self, reduce: Any, combine: Any = None) -> Pipeline[Any]:
+        """Take (key, value) pairs, and give a (key, ``reduce(key, values)``) pair for each key.
+
+        Args:
+            reduce: a function as for ``startup``, one of :mod:`map_reduce.reducers`, or a dict of
+                them, whose result is a dict with the same names.
+            combine: as for ``startup``.
+        """
+        name = name_call("reduce_by_key", reduce)
+        reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
+        if combine is not None:
+            check_combiner(reduce, check_function("combine", combine))
+        return self._then(steps.ReduceStep, name, reduce, combine)
+
+    def distinct(self, key: KeyOf[T_co] | None = None) -> Pipeline[T_co]:
+        """Keep the first of the items that are equal, or that have equal keys.
+
+        Dicts, lists and sets are compared by their contents.
+        """
+        by = check_key("distinct", key)
+        return self._then(steps.DistinctStep, name_call("distinct", by), by)
+
+    def sort(self, key: KeyOf[T_co] | None = None, reverse: bool = False) -> Pipeline[T_co]:
+        """Sort the items as :func:`sorted` does. None comes before all other keys, and NaN after
+        all numbers."""
+        by = check_key("sort", key)
+        return self._then(steps.SortStep, name_call("sort", by), by, bool(reverse))
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["inner"] = "inner",
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+    ) -> Pipeline[tuple[T_co, U]]: ...
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["left"] = ...,
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+    ) -> Pipeline[tuple[T_co, U | None]]: ...
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["right"] = ...,
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+    ) -> Pipeline[tuple[T_co | None, U]]: ...
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["outer"] = ...,
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+    ) -> Pipeline[tuple[T_co | None, U | None]]: ...
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["semi", "anti"] = ...,
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+    ) -> Pipeline[T_co]: ...
+
+    def join(
+        self,
+        other: Pipeline[Any],
+        on: KeyOf[Any] | None = None,
+        how: plan.JoinKind = "inner",
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[Any] | None = None,
+    ) -> Pipeline[Any]:
+        """Give a (left, right) pair for each item of this pipeline and each of ``other`` with an
+        equal key. A key that is None or NaN matches nothing.
+
+        Args:
+            on: the key of both sides. If they differ, give ``left_on`` and ``right_on``.
+            how: "inner"; "left", "right" or "outer", which also give the items of that side, or of
+                both, that match nothing, with None for the other; "semi" or "anti", which give the
+                left items that have a match, or that have none.
+        """
+        kinds = get_args(plan.JoinKind)
+        if how not in kinds:
+            hint = did_you_mean(str(how), kinds)
+            raise ConfigError(f"how is {shown(how)}{hint}; it can be {', '.join(kinds)}")
+        keys = _join_keys(on, left_on, right_on)
+        return self._then(steps.JoinStep, name_call("join", keys[0]), keys, how, other=other)
+
+    def collect(self) -> list[T_co]:
+        """Run the pipeline, and return all items."""
+        return self._run("collect()", plan.StoreItems()).result()
+
+    def __iter__(self) -> Iterator[T_co]:
+        """Run the pipeline, and yield its items, which need not fit in memory together."""
+        handle = self._run("iteration", plan.StoreItems())
+        handle.wait()
+        try:
+            yield from handle.stream()
+        finally:
+            handle.release()
+
+    def take(self, n: int) -> list[T_co]:
+        """Return the first ``n`` items.
+
+        Without a group, a sort, a join or a branch, only the beginning of the input is read.
+        """
+        count, step = check_count("take", n), self._step
+        if not count:
+            return []
+        if (
+            isinstance(step, steps.SortStep)
+            and count <= BEST_ITEMS_MAX
+            and self._options.seed is None
+        ):
+            return self._best(step.inputs[0], step, count, step.key, step.reverse)
+        with one_run():
+            planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
+            return preview.take_first(self._runner, planned, self._options, count)
+
+    def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
+        """Return the ``n`` largest items, the largest first; equal ones in their order."""
+        count, by = check_count("top", n), check_key("top", key)
+        if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
+            return self._then(steps.SortStep, name_call("top", count, by), by, True).take(count)
+        action = steps.Step(name_call("top", count, by), find_user_line(), ())
+        return self._best(self._step, action, count, by, reverse=True) if count else []
+
+    def count(self) -> int:
+        """Run the pipeline, and return the number of its items."""
+        handle = self._run("count()", plan.CountItems())
+        count = handle.count()
+        handle.release()
+        return count
+
+    def to_arrow(self, names: Sequence[str] | None = None) -> Any:
+        """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
+
+        Args:
+            names: other names for all columns.
+        """
+        arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
+        return self._run("to_arrow()", plan.StoreItems()).to_arrow(names)
+
+    def to_pandas(self, names: Sequence[str] | None = None) -> Any:
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        arrow_table.require_pyarrow()
+        return self._run("to_pandas()", plan.StoreItems()).to_pandas(names)
+
+    def save(
+        self,
+        folder: str | os.PathLike[str],
+        format: str = "jsonl",
+        *,
+        header: bool | Sequence[str] | None = None,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> list[Any]:
+        """Write the items, in order, into files ``part-00000…`` of a folder, and return their
+        paths.
+
+        The workers write the files. These get their names when all are complete.
+
+        Args:
+            folder: an empty folder, one that does not exist yet, or a place such as ``s3://…``.
+            format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
+                compressed, as in "csv.gz" or "jsonl.zst".
+            header: other names for the columns of CSV, or False for files without a header.
+            storage_options: for the file system of fsspec, as of :class:`Files`.
+
+        Raises:
+            OutputError: the folder is not empty, or an item cannot be written in this format.
+        """
+        item_formats.check_item_format(format)
+        check_header(header, format)
+        destinations.open_destination(folder, storage_options).check()
+        handle = self.start(save_as=format)
+        return handle.save(folder, format, header=header, storage_options=storage_options)
+
+    def start(self, name: str = "", *, save_as: str = "") -> PipelineHandle[T_co]:
+        """Start the pipeline, and return without waiting for its end.
+
+        On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
+
+        Args:
+            name: a name for people, shown in lists of jobs.
+            save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
+        """
+        if not save_as:
+            return self._run("start()", plan.StoreItems(), name)
+        item_formats.check_item_format(save_as)
+        return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
+
+    def explain(self) -> str:
+        """Return the stages that would run, and what is fused, combined or broadcast in each.
+
+        With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
+        """
+        planned, options = self._plan("collect()", plan.StoreItems()), self._options
+        reuse = self._runner.forecast_reuse(planned, options) if options.cache else []
+        return explain.describe_plan(planned, reuse)
+
+    def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
+        return self._then(steps.ItemStep, name, operation)
+
+    def _then(
+        self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...
+    ) -> Pipeline[Any]:
+        """Return the pipeline with one more step, which can also take the items of ``other``."""
+        inputs, options = [self._step], self._options
+        if other is not ...:
+            if not isinstance(other, Pipeline) or other._runner.access is not self._runner.access:
+                raise ConfigError(
+                    f"{name} needs a pipeline of the same ServerInterface, not {shown(other)}; "
+                    "make one with server.read(data)"
+                )
+            inputs.append(other._step)
+            options = merge_options(options, other._options)
+        step = kind(name, find_user_line(), tuple(inputs), *fields)
+        return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
+
+    def _plan(self, action: str, output: plan.StageOutput) -> Planned:
+        step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
+        last = self._with_places(self._step, shows_order=not isinstance(output, plan.CountItems))
+        planned = plan_pipeline(last, step, output, is_cached=is_cached)
+        return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
+
+    def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
+        """Return a step with the same items, whose random choices are the same on any cluster."""
+        has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
+        if self._options.seed is None and not has_sample:
+            return last
+        return placing.place_items(last, self._options, shows_order=shows_order)
+
+    def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
+        with one_run():
+            return self._runner.start(self._plan(action, output), self._options, name)
+
+    def _best(
+        self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
+    ) -> list[Any]:
+        """Return the first items of a sort, of which each task has kept its own first ones."""
+        output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
+        last = self._with_places(as_rows(last, key, self._runner.open_source), shows_order=True)
+        best: list[tuple[Any, Any]] = []
+        with one_run():
+            planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
+            handle = self._runner.start(planned, self._options)
+        try:
+            for pair in handle.stream():
+                best.append(pair)
+                if len(best) > 2 * count:
+                    best = choose_best(best, count, reverse)
+            return [item for _, item in choose_best(best, count, reverse)]
+        except IncomparableError as error:
+            handle.release()
+            raise BadKeyError(f"the keys {error}\n  in {action.name} at {action.place}") from None
+
+
+def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan.ItemKey]:
+    if (on is None) == (left_on is None) or (left_on is None) != (right_on is None):
+        raise ConfigError(
+            'join needs the key of both sides, as in on="id", or one for each, as in '
+            'left_on="customer_id", right_on="id"'
+        )
+    given = (left_on, right_on) if on is None else (on, on)
+    left, right = (check_key("join", key) for key in given)
+    left, right = (
+        key[0] if isinstance(key, tuple) and len(key) == 1 else key for key in (left, right)
+    )
+    lengths = {
+        len(key) if isinstance(key, tuple) else 1 for key in (left, right) if not callable(key)
+    }
+    if len(lengths) > 1:
+        raise ConfigError(
+            f"left_on={shown(left_on)} and right_on={shown(right_on)} have different numbers of "
+            "columns, so no keys would be equal"
+        )
+    return left, right

@@ -1,0 +1,115 @@
+"""Describes the plan of a pipeline for people."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planner import Planned
+from map_reduce.execution.pipeline import plan
+
+
+class PlanText(str):
+    """The stages of a pipeline, as text. A notebook or a prompt shows it as ``print`` would."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def describe_steps(last: steps.Step) -> str:
+    """List the steps of a pipeline. A step names its inputs, unless it takes the one above it."""
+    ordered = steps.in_running_order(last)
+    names: dict[steps.Step, str] = {
+        step: step.name for step in ordered if isinstance(step, steps.ReadStep)
+    }
+    others = (step for step in ordered if step not in names)
+    numbers = {step: number for number, step in enumerate(others, 1)}
+    names |= {step: f"step {number}" for step, number in numbers.items()}
+    lines = ["Pipeline"]
+    for above, step in zip([None, *ordered], ordered, strict=False):
+        number = f"{numbers[step]}." if step in numbers else ""
+        inputs = " and ".join(names[earlier] for earlier in step.inputs)
+        has_other_inputs = step.inputs and step.inputs != (above,)
+        lines.append(f"  {number:3} {step.name}{f' of {inputs}' if has_other_inputs else ''}")
+    return "\n".join(lines)
+
+
+def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
+    """List the stages, each with its inputs, its fused steps and its output; and then the sentences
+    about the cache, if there are any."""
+    stages = planned.plan.stages
+    lines = []
+    for number, stage in enumerate(stages, 1):
+        inputs = [feed.input for feed in stage.feeds]
+        condition = inputs[0].unless_broadcast
+        skipped = f", skipped if stage {condition} is broadcast" if condition else ""
+        lines.append(f"stage {number}{skipped}")
+        for feed in stage.feeds:
+            lines += (f"  {line}" for line in _describe_feed(feed, planned))
+        is_broadcast = any(number in feed.input.broadcasts for s in stages for feed in s.feeds)
+        broadcast = "; broadcast if it fits in the memory of each worker" if is_broadcast else ""
+        lines.append(f"  {_describe_output(stage.output, number == len(stages))}{broadcast}")
+    if reuse:
+        lines += ["cache", *(f"  {sentence}" for sentence in reuse)]
+    return PlanText("\n".join(lines))
+
+
+def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
+    read = feed.input
+    name = f"stage {read.stage}" if read.stage else planned.sources[read.source].name
+    broadcasts = " and ".join(map(str, read.broadcasts))
+    yield f"read {name}{f', if stage {broadcasts} is broadcast' if broadcasts else ''}"
+    if shown := _list_shown(feed.operations):
+        yield f"  {_describe_operations(shown)}"
+
+
+_PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberTies)
+"""Operations that belong to the output of their stage."""
+
+
+def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
+    own = (op for op in operations if not isinstance(op, _PREPARATIONS))
+    return [op for op in own if _name(op) != steps.HELPER]
+
+
+def _describe_operations(operations: list[plan.ItemOperation]) -> str:
+    names = ", ".join(map(_describe_operation, operations))
+    return f"fused: {names}" if len(operations) > 1 else names
+
+
+def _describe_operation(operation: plan.ItemOperation) -> str:
+    if isinstance(operation, plan.MapBatches) and operation.function is plan.keep_batch:
+        return f"batches of {operation.size:,}"
+    if not isinstance(operation, plan.CallItems):
+        return _name(operation)
+    policy = operation.policy
+    limits = [f"{policy.concurrency:,} calls in flight"] if policy.concurrency else []
+    limits += [f"{policy.rate_per_s:g} calls a second"] if policy.rate_per_s else []
+    limits += [f"{policy.retry.attempts} calls for an item"] if policy.retry else []
+    return f"{_name(operation)}, with at most {' and '.join(limits)}"
+
+
+def _name(part: plan.ItemOperation | plan.StageOutput) -> str:
+    name = part.label.text.rpartition(" at ")[0]
+    return name.partition(", ")[2] if name.startswith("step ") else name
+
+
+def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
+    if _name(output) == steps.HELPER:
+        return "put the items in a fixed order, for their random numbers"
+    if isinstance(output, plan.StorePairs):
+        return f"store with the keys of {_name(output)}"
+    if not isinstance(output, plan.Shuffle):
+        return "return the items" if is_last else "store the items"
+    text = f"shuffle for {_name(output)}"
+    if isinstance(output, plan.CollectGroups) and (shown := _list_shown(output.operations)):
+        return f"{text}, then {_describe_operations(shown)}"
+    return f"{text}, combined in each map task" if _combines(output) else text
+
+
+def _combines(output: plan.Shuffle) -> bool:
+    if isinstance(output, plan.ReduceGroups):
+        return output.combine is not None or getattr(output.reduce, "combines", False) is True
+    return isinstance(output, plan.CountGroups | plan.FirstOfGroups)

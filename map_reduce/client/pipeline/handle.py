@@ -1,0 +1,168 @@
+"""The handle through which a user follows a running pipeline and gets its items."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.job_control import JobControl
+from map_reduce.client.results.fetch import read_part_lists, saved_format
+from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
+from map_reduce.errors import JobError
+from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
+from map_reduce.util.gc_pause import gc_paused
+from map_reduce.util.lazy import LazyModule
+from map_reduce.writers.formats import check_header
+
+if TYPE_CHECKING:
+    from map_reduce.client import awaiting
+    from map_reduce.client.pipeline import saving
+    from map_reduce.client.results import destinations
+    from map_reduce.writers import items as item_formats
+    from map_reduce.writers import pandas_frames
+else:  # each is for one action only
+    awaiting = LazyModule("map_reduce.client.awaiting")
+    destinations = LazyModule("map_reduce.client.results.destinations")
+    saving = LazyModule("map_reduce.client.pipeline.saving")
+    item_formats = LazyModule("map_reduce.writers.items")
+    pandas_frames = LazyModule("map_reduce.writers.pandas_frames")
+
+T = TypeVar("T")
+
+PREVIEW_ITEMS_MAX = 100
+
+
+class PipelineHandle(JobControl, Generic[T]):
+    """A pipeline that was started. It is one job, with its progress, counters and ``cancel``.
+
+    It can be the input of a pipeline or a job, which then gets its items as it would those of a
+    list.
+    """
+
+    _PREVIEW_COLUMNS = ("item",)
+
+    def __await__(self) -> Generator[Any, None, list[T]]:
+        return awaiting.await_result(self).__await__()
+
+    def __iter__(self) -> Iterator[T]:
+        return self.stream()
+
+    def result(self, timeout_s: float | None = None) -> list[T]:
+        """Wait for the end, and return all items. Another call returns the same list.
+
+        Raises as :meth:`JobHandle.result`.
+        """
+        with self._waiting(timeout_s) as start_s:
+            if self._results is None:
+                self._results = self._read_list(self._await_items(start_s, timeout_s))
+                self._finish()
+            items: list[T] = self._results
+            return items
+
+    def stream(self, timeout_s: float | None = None) -> Iterator[T]:
+        """Wait for the end, and yield the items, which need not fit in memory together.
+
+        After the last one they are deleted. Raises as :meth:`JobHandle.stream`.
+        """
+        with self._waiting(timeout_s) as start_s:
+            if self._results is not None:
+                return iter(self._results)
+            return self._stream(self._await_items(start_s, timeout_s))
+
+    def count(self, timeout_s: float | None = None) -> int:
+        """Wait for the end, and return the number of items. Raises as :meth:`result`."""
+        with self._waiting(timeout_s) as start_s:
+            return self._await_success(start_s, timeout_s).progress.stages[-1].items
+
+    def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
+        """Return the items as a :class:`pyarrow.Table`. See :meth:`Pipeline.to_arrow`."""
+        return item_formats.items_to_table(self.result(timeout_s), names)
+
+    def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        return pandas_frames.to_pandas(self.to_arrow(names, timeout_s))
+
+    def save(
+        self,
+        folder: str | os.PathLike[str],
+        format: str = "",
+        timeout_s: float | None = None,
+        *,
+        header: bool | Sequence[str] | None = None,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> list[Any]:
+        """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
+
+        If the pipeline was started with ``save_as``, its tasks have written the files, and
+        ``format`` can be left out. Otherwise this process writes them.
+        """
+        default = "csv" if header else "jsonl"
+        if format:
+            item_formats.check_item_format(format)
+        destination = destinations.open_destination(folder, storage_options)
+        destination.check()
+        with self._waiting(timeout_s) as start_s:
+            if self._results is not None:
+                check_header(header, format or default)
+                return saving.save_items(self._results, destination, format or default, header)
+            self._check_not_released()
+            status = self._await_success(start_s, timeout_s)
+        saved_as = saved_format(status)
+        format = "lines" + format[4:] if format.startswith("text") else format
+        check_header(header, saved_as or format or default)
+        destinations.warn_of_misleading_name(folder, saved_as or format or default)
+        if saved_as:
+            self._reader.check_files_match(status, format, by_key=False)
+            files = saving.save_parts(
+                self._reader.parts(status), destination, saved_as, self._access, header
+            )
+        else:
+            items = self._read_items(status)
+            files = saving.save_items(items, destination, format or default, header)
+        self._finish()
+        return files
+
+    def as_source(self) -> AnyInput:
+        """Return the items as the input of a job. Raises as :meth:`result`."""
+        with self._waiting(None) as start_s:
+            if self._results is not None:
+                return ItemInput(self._results, keyed=False, length=len(self._results))
+            parts = self._reader.parts(self._await_items(start_s, None))
+            return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
+
+    def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:
+        status = self._await_success(start_s, timeout_s)
+        if self._monitor.is_released:
+            raise JobError(f"the items of job {self.id} were released, so they are deleted")
+        self._reader.check_has_pairs(status)
+        return status
+
+    def _stream(self, status: JobStatus) -> Iterator[T]:
+        yield from self._read_items(status)
+        self._finish()
+
+    def _read_list(self, status: JobStatus) -> list[T]:
+        items: list[T] = []
+        for batch in self._read_batches(self._reader.parts(status)):
+            with gc_paused():
+                items += batch
+        return items
+
+    def _read_items(self, status: JobStatus) -> Iterator[T]:
+        return chain.from_iterable(self._read_batches(self._reader.parts(status)))
+
+    def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
+        for part in parts:
+            for keys, values in read_part_lists(part, self._access, self.id):
+                yield zip(keys, values, strict=True) if keys else values
+
+    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:
+        if self._results is not None:
+            return zip(self._results)
+        part = next((part for part in status.parts if part.records), None)
+        if part is None or part.form or part.size_bytes > PREVIEW_BYTES_MAX:
+            return ()
+        return list(islice(zip(chain.from_iterable(self._read_batches([part]))), PREVIEW_ITEMS_MAX))

@@ -1,0 +1,50 @@
+"""Lets a pipeline read its files as tables if its first step asks for columns by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from map_reduce import maps
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.execution.pipeline import plan
+
+OpenSource = Callable[[Any], PipelineSource]
+
+_DEPTH_MAX = 100
+"""Steps are not followed further back than this, since a loop can add thousands."""
+
+
+def with_table_inputs(step: steps.Step, open_source: OpenSource) -> steps.Step:
+    """Return the step with inputs that have the columns that it names."""
+    keys: tuple[Any, ...] = (getattr(step, "key", None),) * len(step.inputs)
+    if isinstance(step, steps.JoinStep):
+        keys = step.keys
+    elif isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.ApplyReadyMade):
+        keys = (maps.column_names(step.operation.ready_made),)
+    inputs = zip(step.inputs, keys, strict=True)
+    return replace(step, inputs=tuple(as_rows(each, key, open_source) for each, key in inputs))
+
+
+def as_rows(step: steps.Step, key: Any, open_source: OpenSource, depth: int = 0) -> steps.Step:
+    """Return a step that gives rows in place of lines, if the key has names and no function has
+    got the lines. Otherwise return the same step."""
+    parts = key if isinstance(key, tuple) else (key,)
+    names = [part for part in parts if isinstance(part, str)]
+    if not names or depth > _DEPTH_MAX:
+        return step
+    if isinstance(step, steps.ReadStep):
+        sources = tuple(
+            source if (table := source.as_table(names)) is None else open_source(table)
+            for source in cast("tuple[PipelineSource, ...]", step.sources)
+        )
+        return step if sources == step.sources else replace(step, sources=sources)
+    is_sample = isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.SampleItems)
+    if not (is_sample or isinstance(step, steps.ConcatStep | steps.RebalanceStep)):
+        return step
+    inputs = {each: as_rows(each, key, open_source, depth + 1) for each in {*step.inputs}}
+    is_same = all(old is new for old, new in inputs.items())
+    return step if is_same else replace(step, inputs=tuple(inputs[each] for each in step.inputs))

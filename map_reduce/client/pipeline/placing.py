@@ -1,0 +1,281 @@
+"""Rewrites the steps of a pipeline that has a seed or a sample, so that items carry their places.
+
+Tasks, partitions and stages depend on the cluster. A *place* depends only on the input and the
+steps, and no two items of a step have the same one:
+
+======================================= =========================================================
+an item of                              has the place
+======================================= =========================================================
+``read``                                of its record; for the results of a job, of its key
+``map``, ``filter``, ``sample``,        of the item that it was
+``sort``, ``distinct``, ``rebalance``
+``flat_map``                            of that item, and its number among the results
+``concat``                              that it had, with a mark if it is from the second input
+``group_by``, ``count_by``,             of its key
+``reduce_by_key``
+``join``                                of both of its items
+``map_batches``                         of its batch, and its number; without a seed, its position
+======================================= =========================================================
+
+The order after a shuffle depends on the cluster, too. If a later step can see that order, the items
+are sorted by their places first. Items carry places only as far as a step needs them, and the
+planner gets ordinary steps.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cached_property
+from typing import Any, NamedTuple, cast
+
+from msgspec.structs import asdict, replace
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.steps import Step
+from map_reduce.client.seeding import seed_reduce
+from map_reduce.execution.pipeline import placed_items, plan
+from map_reduce.execution.pipeline.placed_items import PlacedKey
+from map_reduce.execution.placed import without_place
+from map_reduce.execution.places import InputPlaces, digest_text
+from map_reduce.execution.seeding import Seeder
+from map_reduce.job import Options
+
+_PLACED_OPERATIONS: dict[type, Any] = {
+    plan.MapItems: plan.MapPlaced,
+    plan.FilterItems: plan.FilterPlaced,
+    plan.FlatMapItems: plan.FlatMapPlaced,
+    plan.ApplyReadyMade: plan.ApplyToPlaced,
+    plan.CallItems: plan.CallPlaced,
+}
+
+_PLACED_BY_KEY = (steps.GroupStep, steps.CountStep, steps.ReduceStep)
+
+
+class _Items(NamedTuple):
+    """The items of a step after the rewriting.
+
+    Attributes:
+        is_ordered: whether their order is the same on any cluster.
+        concats: the most concats on a way from a source to here.
+    """
+
+    step: Step
+    is_placed: bool
+    is_ordered: bool
+    concats: int = 0
+
+
+def place_items(last: Step, options: Options, *, shows_order: bool) -> Step:
+    """Return a step with the same items as ``last``, whose random choices depend on places.
+
+    Args:
+        shows_order: whether the action's result depends on the order of the items.
+    """
+    return _Rewriter(last, options, shows_order and options.seed is not None).finish()
+
+
+class _Rewriter:
+    def __init__(self, last: Step, options: Options, shows_order: bool) -> None:
+        self._last = last
+        self._seed = options.seed
+        self._skips = options.skip is not None
+        self._shows_order = shows_order
+        self._steps = steps.in_running_order(last)
+        self._names = _name_steps(self._steps)
+        self._items: dict[Step, _Items] = {}
+        self._with_fixed_order: set[Step] = {last} if shows_order else set()
+        self._with_places: set[Step] = set()
+        self._find_needs()
+
+    def _find_needs(self) -> None:
+        """Find the steps whose order must be fixed, and those whose items need places."""
+        for step in reversed(self._steps):
+            if self._passes_order(step):
+                self._with_fixed_order.update(step.inputs)
+        unordered: set[Step] = set()
+        for step in self._steps:
+            has_unordered_input = not unordered.isdisjoint(step.inputs)
+            if _shuffles(step) or (has_unordered_input and not self._sorts_inputs(step)):
+                unordered.add(step)
+        self._with_places = unordered & self._with_fixed_order
+        for step in reversed(self._steps):
+            if self._takes_places(step):
+                self._with_places.update(step.inputs)
+
+    def _passes_order(self, step: Step) -> bool:
+        """Whether the order of a step's inputs matters."""
+        if isinstance(step, steps.CountStep | steps.JoinStep):
+            return False
+        if isinstance(step, steps.GroupStep | steps.ReduceStep):
+            return self._seed is not None
+        if isinstance(step, steps.DistinctStep) or _batch_size(step):
+            return self._seed is not None or step in self._sampled
+        return step in self._with_fixed_order
+
+    def _sorts_inputs(self, step: Step) -> bool:
+        """Whether the order is fixed before this step. Plain steps leave that to a later one, so
+        that they can run on groups that are too large to be stored."""
+        operation = getattr(step, "operation", None)
+        is_plain = isinstance(step, steps.ItemStep) and not isinstance(
+            operation, plan.CallItems | plan.MapBatches
+        )
+        return self._passes_order(step) and not is_plain
+
+    def _takes_places(self, step: Step) -> bool:
+        if _batch_size(step):
+            return False
+        if isinstance(step, steps.SampleStep) or (self._seed is not None and _calls_on_items(step)):
+            return True
+        return step in self._with_places and not isinstance(step, _PLACED_BY_KEY)
+
+    @cached_property
+    def _sampled(self) -> set[Step]:
+        """The steps that lead to a sample."""
+        found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
+        for step in reversed(self._steps):
+            found.update(step.inputs if step in found else ())
+        return found
+
+    def finish(self) -> Step:
+        for step in self._steps:
+            self._items[step] = self._rewrite(step)
+        return self._input(self._last, is_placed=False, is_ordered=self._shows_order).step
+
+    def _input(self, step: Step, *, is_placed: bool, is_ordered: bool) -> _Items:
+        """Return the items of a step as another one needs them."""
+        items = self._items[step]
+        if is_ordered and not items.is_ordered:
+            by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, False)
+            items = items._replace(step=by_place, is_ordered=True)
+        if items.is_placed and not is_placed:
+            items = items._replace(step=_map(items.step, without_place), is_placed=False)
+        return items
+
+    def _rewrite(self, step: Step) -> _Items:
+        if isinstance(step, steps.ReadStep):
+            return self._read(step)
+        is_placed, sorts = self._takes_places(step), self._sorts_inputs(step)
+        inputs = [self._input(one, is_placed=is_placed, is_ordered=sorts) for one in step.inputs]
+        concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
+        is_ordered = not _shuffles(step) and all(items.is_ordered for items in inputs)
+        seeder = None if self._seed is None else Seeder(self._seed, self._names[step])
+        new = replace(step, inputs=tuple(items.step for items in inputs))
+        if _batch_size(step) and seeder is not None:
+            return _Items(self._in_fixed_batches(new, seeder), True, is_ordered, concats)
+        if is_placed:
+            new = _take_places(new, seeder, concats)
+        elif isinstance(new, steps.ReduceStep) and seeder is not None:
+            reduce, combine = seed_reduce(new.reduce, new.combine, seeder)
+            new = replace(new, reduce=reduce, combine=combine)
+        if isinstance(step, _PLACED_BY_KEY):
+            is_placed = step in self._with_places
+            new = _map(new, placed_items.place_by_key) if is_placed else new
+        elif _batch_size(step) and step in self._with_places:
+            new, is_placed = _apply(new, plan.PlaceByPosition()), True
+        return _Items(new, is_placed, is_ordered, concats)
+
+    def _read(self, step: steps.ReadStep) -> _Items:
+        if step not in self._with_places:
+            return _Items(step, False, not _shuffles(step), len(step.sources) - 1)
+        parts = [
+            _apply(
+                replace(step, sources=(source,)),
+                plan.PlaceRecords(InputPlaces(by_key=source.is_unordered)),
+            )
+            for source in step.sources
+        ]
+        needs_order = step in self._with_fixed_order
+        for number, source in enumerate(step.sources):
+            if needs_order and source.is_unordered:
+                parts[number] = steps.SortStep(steps.HELPER, step.place, (parts[number],), 0, False)
+        whole = parts[0]
+        for number, part in enumerate(parts[1:], 1):
+            marked = _map(part, placed_items.MarkPlace(number))
+            whole = steps.ConcatStep(steps.HELPER, step.place, (whole, marked))
+        return _Items(whole, True, needs_order or not _shuffles(step), len(parts) - 1)
+
+    def _in_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
+        """Return a step for ``map_batches`` whose batches do not end where tasks do."""
+        operation: Any = cast(steps.ItemStep, step).operation
+        numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
+        groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), 0)
+        batches: Step = _map(groups, placed_items.make_batch)
+        batches = steps.SortStep(steps.HELPER, step.place, (batches,), 0, False)
+        if isinstance(operation, plan.CallItems):
+            calls = plan.CallPlaced(operation.function, operation.policy, "flat_map", 0, seeder)
+            return replace(step, inputs=(batches,), operation=calls)
+        if not self._skips:
+            whole = plan.FlatMapPlaced(operation.function, seeder)
+            return replace(step, inputs=(batches,), operation=whole)
+        tried = _apply(batches, plan.TryBatches(operation.function, seeder, is_retry=False))
+        stored = steps.RebalanceStep(steps.HELPER, step.place, (tried,))
+        retry = plan.TryBatches(operation.function, seeder, is_retry=True)
+        return replace(step, inputs=(stored,), operation=retry)
+
+
+def _take_places(step: Any, seeder: Seeder | None, concats: int) -> Step:
+    """Return a step that does the same with items that have places."""
+    match step:
+        case steps.SampleStep() if seeder is not None and not step.has_seed:
+            seed = int.from_bytes(digest_text(seeder.name_call("")), "big")
+            return replace(step, operation=replace(step.operation, seed=seed))
+        case steps.SampleStep() | steps.RebalanceStep():
+            return step
+        case steps.ItemStep():
+            kind = _PLACED_OPERATIONS[type(step.operation)]
+            seeder = seeder if _calls_on_items(step) else None
+            return replace(step, operation=kind(**asdict(step.operation), seeder=seeder))
+        case steps.ConcatStep():
+            first, second = step.inputs
+            return replace(step, inputs=(first, _map(second, placed_items.MarkPlace(concats))))
+        case steps.JoinStep():
+            keys = tuple(
+                PlacedKey(key, seeder and replace(seeder, step=f"{seeder.step} {side}"), True)
+                for side, key in enumerate(step.keys)
+            )
+            joined = replace(step, keys=keys)
+            return joined if step.how in ("semi", "anti") else _map(joined, placed_items.place_pair)
+    return replace(step, key=PlacedKey(step.key, seeder))  # type: ignore[no-any-return]
+
+
+def _name_steps(ordered: list[Step]) -> dict[Step, str]:
+    """Give each step a name of its own. As far as possible, it depends only on the steps before it,
+    so that a step draws the same numbers for every action."""
+    ways: dict[Step, str] = {}
+    names, uses = {}, Counter[str]()
+    for step in ordered:
+        own = "" if isinstance(step, steps.ReadStep) else step.name  # that of a read has paths
+        way = ways[step] = digest_text(" ".join((own, *map(ways.__getitem__, step.inputs)))).hex()
+        uses[way] += 1
+        names[step] = f"{way}-{uses[way]}"
+    return names
+
+
+def _calls_on_items(step: Step) -> bool:
+    """Whether a step calls a function of the user for each item."""
+    if isinstance(step, steps.ItemStep):
+        return not isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
+    return any(map(callable, getattr(step, "keys", [getattr(step, "key", None)])))
+
+
+def _shuffles(step: Step) -> bool:
+    """Whether a step gives its items in an order that depends on the cluster."""
+    if isinstance(step, steps.ReadStep):
+        return any(source.is_unordered for source in step.sources)
+    return isinstance(step, (*_PLACED_BY_KEY, steps.DistinctStep, steps.JoinStep))
+
+
+def _batch_size(step: Step) -> int:
+    """Return the size of a ``map_batches``, and 0 for other steps."""
+    operation = getattr(step, "operation", None)
+    if isinstance(operation, plan.MapBatches):
+        return operation.size
+    return operation.batch_size if isinstance(operation, plan.CallItems) else 0
+
+
+def _apply(step: Step, operation: plan.ItemOperation) -> Step:
+    return steps.ItemStep(steps.HELPER, step.place, (step,), operation)
+
+
+def _map(step: Step, function: Any) -> Step:
+    return _apply(step, plan.MapItems(function))

@@ -1,0 +1,257 @@
+"""Gets the first items of a pipeline, and reads little more of its input than they need.
+
+Splitting a whole input can take minutes: its lines are counted, or its items are stored. So if a
+plan is a single pass over its sources, it runs in *rounds*. Each is a small job over the next
+pieces of a source, with more pieces than the last one. Each task stops when it has enough items.
+
+Managed calls cost time or money, so the stages around them run in rounds as well. Each stage asks
+the one before it for as few items as it may need, and these pass through this process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any, NamedTuple, cast
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.items.item_splits import item_chunks
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs.recognition import table_warnings
+from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
+from map_reduce.client.inputs.sampling import SampleInput
+from map_reduce.client.job_warnings import list_warnings
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.pipeline.planner import Planned
+from map_reduce.client.pipeline.recognition import recognise_feed
+from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
+from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.execution.pipeline.plan import (
+    CallItems,
+    Feed,
+    FlatMapItems,
+    MapBatches,
+    PipelinePlan,
+    PlannedStage,
+    StoreItems,
+    keep_batch,
+)
+from map_reduce.job import Options, Skip
+from map_reduce.jobs.scheduling.tally import JobTally
+from map_reduce.messages import PartItems, Split, StageInput, Tally, UnreadFile, UnreadFiles
+from map_reduce.shipping.items import pickle_items
+from map_reduce.util.user_warnings import warn
+
+PIECE_BYTES = 1 << 20
+"""The size of the pieces of a file."""
+
+PIECES_MAX = 64
+"""The most pieces of a round, which are all in this process's memory."""
+
+ROUND_GROWTH = 4
+
+
+def take_first(runner: PipelineRunner, planned: Planned, options: Options, count: int) -> list[Any]:
+    """Run a plan whose output has the limit ``count``, and return its first items."""
+    stages = planned.plan.stages
+    head = _find_head(stages)
+    if head is None:
+        return _first_items(runner.start(planned, options), count)
+    with ExitStack() as cleanup:
+        preview = _Preview(runner, planned, options)
+        cleanup.callback(preview.close)
+        if head:
+            handle = runner.start(planned._replace(plan=PipelinePlan(stages[:head])), options)
+            cleanup.callback(handle.release)
+            preview.set_head(head, handle)
+        items = preview.first(len(stages), count)
+        preview.warn_of_left_out(has_items=bool(items))
+        return items
+
+
+def _find_head(stages: tuple[PlannedStage, ...]) -> int | None:
+    """Return how many stages have to run on all their input, before the others can run in rounds;
+    None if rounds are impossible, or would save nothing."""
+    head = max((n for n, stage in enumerate(stages, 1) if not _streams(stage)), default=0)
+    rest = stages[head:]
+    reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
+    saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
+    return head if saves and not reads_inside else None
+
+
+def _streams(stage: PlannedStage) -> bool:
+    joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
+    return isinstance(stage.output, StoreItems) and not joins
+
+
+class _Round(NamedTuple):
+    """Some pieces of a feed's input. ``source`` is None if they are from an earlier stage."""
+
+    feed: Feed
+    pieces: tuple[Any, ...]
+    source: PipelineSource | None = None
+
+
+class _Preview:
+    """Computes the first items of stages; if a stage keeps origins, as (origin, item) pairs."""
+
+    def __init__(self, runner: PipelineRunner, planned: Planned, options: Options) -> None:
+        if options.skip is not None and options.skip.share is not None:
+            options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
+        self._runner = runner
+        self._options = options
+        self._sources = cast("Sequence[PipelineSource]", planned.sources)
+        self._stages = dict(enumerate(planned.plan.stages, 1))
+        self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
+        self._wanted: dict[int, int] = {}
+        self._tallies: dict[tuple[int, int], tuple[str, Tally]] = {}  # by stage and round
+        self._rest = {number: self._compute(number) for number in self._stages}
+
+    def set_head(self, number: int, handle: PipelineHandle[Any]) -> None:
+        """Provide the items of a stage that runs as a whole."""
+        self._tallies[number, 0] = handle.id, handle._take_over_left_out()
+        self._rest[number] = handle.stream()
+
+    def warn_of_left_out(self, *, has_items: bool) -> None:
+        """Warn once for all rounds. The warning names the first job that has left something out."""
+        total, job_id = JobTally(), ""
+        for (stage, number), (id_, tally) in sorted(self._tallies.items()):
+            total.add("map", (stage, number), replace(tally, warnings=()))
+            job_id = job_id or (id_ if total.skipped else "")
+        losses = {tally.total_loss for _, tally in self._tallies.values()}
+        loss = "" if has_items else losses.pop() if len(losses) == 1 else "items"
+        tally = replace(total.shown(), total_loss=loss)
+        for subject, text in list_warnings(job_id, tally, self._runner.access.flags):
+            warn(text, subject=subject)
+
+    def close(self) -> None:
+        """Drop the unfinished readers, so that the writer of a pipe does not wait for them."""
+        self._rest.clear()
+
+    def first(self, number: int, count: int) -> list[Any]:
+        """Return the first items of a stage."""
+        known = self._known[number]
+        self._wanted[number] = count
+        for item in islice(self._rest[number], max(0, count - len(known))):
+            known.append(item)  # at once, since the next round depends on how many are missing
+        return known[:count]
+
+    def _count_missing(self, number: int) -> int:
+        return self._wanted[number] - len(self._known[number])
+
+    def _compute(self, number: int) -> Iterator[Any]:
+        """Yield a stage's items. A round of plain steps ends when it has the missing ones, and is
+        repeated if more are wanted later. A round of calls is never repeated."""
+        stage = self._stages[number]
+        for index, round_ in enumerate(self._list_rounds(number)):
+            given = 0
+            while True:
+                limit = None if stage.call else given + self._count_missing(number)
+                handle = self._submit(stage, round_, limit)
+                self._tallies[number, index] = handle.id, handle._take_over_left_out()
+                items = _first_items(handle, limit)
+                yield from items[given:]
+                if (given := len(items)) != limit:
+                    break
+            self._options = _with_skips_left(self._options, handle.skipped_total)
+
+    def _list_rounds(self, number: int) -> Iterator[_Round]:
+        stage = self._stages[number]
+        for feed in stage.feeds:
+            if feed.input.stage:
+                splits = self._split_earlier(number, feed.input.stage)
+                yield from (_Round(feed, (split,)) for split in splits)
+            else:
+                source = self._sources[feed.input.source]
+                data = source.describe_beginning(self._options.skip is not None)
+                feed, data = recognise_feed(self._runner.access, feed, data)
+                for pieces in _rounds(_pieces(data, stage.batch_size)):
+                    if isinstance(data, FileInput) and data.pipes:  # they were not sampled
+                        self._tell_guesses(pieces)
+                    yield _Round(feed, pieces, source)
+
+    def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
+        for piece in pieces:
+            if isinstance(piece, file_splits.TextBlock):
+                tell_recognised(self._runner.access, piece.path, describe_guesses(piece.format))
+
+    def _split_earlier(self, number: int, earlier: int) -> Iterator[PartItems]:
+        """Yield the items of an earlier stage: as many as may be enough, and then ever more."""
+        stage, has_origins = self._stages[number], self._stages[earlier].for_nodes().keeps_origins
+        taken = 0
+        while True:
+            wanted = max(_guess_needed(stage, self._count_missing(number)), taken // 2)
+            if not (items := self.first(earlier, taken + wanted)[taken:]):
+                return
+            lists = (
+                [list(part) for part in zip(*items, strict=True)] if has_origins else [[], items]
+            )
+            yield PartItems(pickle_items(lists, 0), None, len(items), taken, has_origins)
+            taken += len(items)
+
+    def _submit(
+        self, stage: PlannedStage, round_: _Round, limit: int | None
+    ) -> PipelineHandle[Any]:
+        feed, pieces, source = round_
+        stages: tuple[PlannedStage, ...] = ()
+        options = self._options
+        if stage.call is None:
+            options = replace(options, cache=False)  # its tasks end early
+        else:
+            output = StoreItems(with_origins=True)
+            stages = (PlannedStage(f"input of {stage.name}", (Feed(StageInput()),), output),)
+        feeds = (Feed(StageInput(len(stages)), feed.operations),)
+        last = replace(stage, feeds=feeds, output=replace(stage.output, limit=limit))
+        plan = PipelinePlan((*stages, last))
+        stored = [] if source is None or source.stored is None else [source.stored]
+        name = name_plan(plan, "first items" if source is None else source.name)
+        return self._runner.submit(plan, [SampleInput(pieces, (), 1.0, "")], options, name, stored)
+
+
+def _guess_needed(stage: PlannedStage, missing: int) -> int:
+    """Return how many items of its input a stage needs at least, to give the missing ones."""
+    for operation in stage.operations:
+        if isinstance(operation, MapBatches):
+            return operation.size if operation.function is keep_batch else missing
+        if isinstance(operation, FlatMapItems) or (
+            isinstance(operation, CallItems) and operation.method == "flat_map"
+        ):
+            return 1
+    return missing
+
+
+def _first_items(handle: PipelineHandle[Any], count: int | None) -> list[Any]:
+    handle.wait()
+    try:
+        return list(islice(handle.stream(), count))
+    finally:
+        handle.release()
+
+
+def _with_skips_left(options: Options, skipped: int) -> Options:
+    if options.skip is None or options.skip.up_to is None:
+        return options
+    return replace(options, on_bad_record=Skip(up_to=options.skip.up_to - skipped))
+
+
+def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
+    count = 1
+    while some := tuple(islice(pieces, count)):
+        yield some
+        count = min(ROUND_GROWTH * count, PIECES_MAX)
+
+
+def _pieces(data: AnyInput, batch_size: int) -> Iterator[file_splits.TextBlock | Split]:
+    """Yield an input from its beginning, and read it only as far as it is taken."""
+    if isinstance(data, ItemInput):
+        yield from item_chunks(replace(data, length=None, multiple=batch_size), slots=1)
+    elif isinstance(data, FileInput):
+        if data.format.rows.kind:
+            table_warnings.warn_of_non_data_rows(data)
+        for block in file_splits.read_file_blocks(data, slots=1, block_bytes=PIECE_BYTES):
+            yield UnreadFiles((block,)) if isinstance(block, UnreadFile) else block
+    else:
+        yield from data.splits

@@ -1,0 +1,57 @@
+"""Gives the ready-made steps of a pipeline what is recognised in the files that they read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.describe import recognise_inputs
+from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.pipeline.steps import HELPER
+from map_reduce.execution.pipeline.plan import (
+    ApplyReadyMade,
+    Feed,
+    FilterItems,
+    ItemOperation,
+    PipelinePlan,
+    PlaceRecords,
+)
+from map_reduce.session.cluster import Session
+
+
+def recognise_feed(access: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
+    """Return a feed and the source that it reads. A sample of the source says nothing about items
+    that a step has changed, so only filters can stand before the ready-made step."""
+    if feed.operations and isinstance(first := feed.operations[0], PlaceRecords):
+        from map_reduce.client.seeding import find_folder  # late: few pipelines have places
+
+        first = replace(first, places=replace(first.places, folder=find_folder(data)))
+        feed = replace(feed, operations=(first, *feed.operations[1:]))
+    steps = feed.operations
+    index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
+    if index is None or not isinstance(step := steps[index], ApplyReadyMade):
+        return feed, recognise_inputs(access, [data])[0][0]
+    [data], function = recognise_inputs(access, [data], step.ready_made)
+    steps = (*steps[:index], replace(step, ready_made=function), *steps[index + 1 :])
+    return replace(feed, operations=steps), data
+
+
+def _can_change_items(step: ItemOperation) -> bool:
+    return not isinstance(step, FilterItems) and not step.label.text.startswith(HELPER)
+
+
+def recognise_plan(
+    access: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
+) -> tuple[PipelinePlan, list[AnyInput]]:
+    """Return a plan and its sources, after :func:`recognise_feed` for each feed that reads one."""
+    inputs, stages = [*sources], []
+    for stage in plan.stages:
+        feeds = []
+        for feed in stage.feeds:
+            if not feed.input.stage:
+                number = feed.input.source
+                feed, inputs[number] = recognise_feed(access, feed, inputs[number])
+            feeds.append(feed)
+        stages.append(replace(stage, feeds=tuple(feeds)))
+    return replace(plan, stages=tuple(stages)), inputs

@@ -1,0 +1,201 @@
+"""Submits the plans of pipelines, each as one job."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.dataset import Dataset, StoredInput
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.job_control import JobControl
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.pipeline.planner import NAME_CHARACTERS_MAX, Planned
+from map_reduce.client.pipeline.recognition import recognise_plan
+from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
+from map_reduce.errors import FunctionError, shortened
+from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
+from map_reduce.job import Job, Options
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.client.cache import reuse
+else:  # only for pipelines with a cache
+    reuse = LazyModule("map_reduce.client.cache.reuse")
+
+_USER_FIELDS = ("function", "key", "reduce", "combine")
+"""The fields of a plan's parts that hold functions of the user."""
+
+
+class PipelineRunner:
+    """Runs the pipelines of one ``ServerInterface``.
+
+    Args:
+        keeper: is kept alive by every pipeline and handle, because it ends the node.
+        store: stores data as a dataset; see :class:`PipelineSource`.
+        on_start: called with the handle of each job.
+    """
+
+    def __init__(
+        self,
+        access: Session,
+        *,
+        show_progress: bool | None,
+        keeper: object,
+        store: Callable[[Any, bool], Dataset],
+        on_start: Callable[[JobControl], None],
+    ) -> None:
+        self.access = access
+        self._show_progress = show_progress
+        self._keeper = keeper
+        self._store = store
+        self._on_start = on_start
+
+    def open_source(self, data: Any) -> PipelineSource:
+        """Return the data as a source. A dataset that it makes is released with it."""
+        datasets: list[Dataset] = []
+        store = self._store
+
+        def store_and_note(items: Any, for_cache: bool) -> Dataset:
+            datasets.append(store(items, for_cache))
+            return datasets[-1]
+
+        source = PipelineSource(data, store_and_note)
+        weakref.finalize(source, _release_in_a_thread, datasets).atexit = False
+        return source
+
+    def start(self, planned: Planned, options: Options, name: str = "") -> PipelineHandle[Any]:
+        """Submit a plan. Raises as ``ServerInterface.startup``."""
+        self.access.check_usable()
+        sources = cast("Sequence[PipelineSource]", planned.sources)
+        names: dict[str, str] = {}
+        with contextlib.ExitStack() as pins:
+            for source in sources:  # before they are waited for
+                _pin(source.stored, pins)
+            skips, for_cache = options.skip is not None, bool(options.cache)
+            inputs = [source.describe(skips, names, for_cache) for source in sources]
+            stored = [source.stored for source in sources if source.stored is not None]
+            name = name or name_plan(planned.plan, sources[0].name)
+            source_names = [source.name for source in sources]
+            plan, inputs = recognise_plan(self.access, planned.plan, inputs)
+            return self.submit(plan, inputs, options, name, stored, source_names)
+
+    def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
+        """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
+        self.access.check_usable()
+        plan, sources = planned.plan, cast("Sequence[PipelineSource]", planned.sources)
+        for source in sources:
+            if source.size_bytes() == math.inf:  # reading it could use it up, or wait for a job
+                return [f"only a run can tell what is reused, because it reads {source.name}"]
+        names: dict[str, str] = {}
+        inputs = [
+            _in_whole_batches(plan, number, source.describe(options.skip is not None, names))
+            for number, source in enumerate(sources)
+        ]
+        plan, inputs = recognise_plan(self.access, plan, inputs)
+        name, source_names = name_plan(plan, sources[0].name), [source.name for source in sources]
+        cache = reuse.PipelineCache(self.access, plan, inputs, source_names, options, name)
+        return cache.forecast(self.access.capacity()[0])
+
+    def submit(
+        self,
+        plan: PipelinePlan,
+        inputs: Sequence[Any],
+        options: Options,
+        name: str,
+        stored: Sequence[StoredInput] = (),
+        source_names: Sequence[str] = (),
+    ) -> PipelineHandle[Any]:
+        """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
+        began_s = time.monotonic()
+        program = PipelineProgram(plan)
+        if options.backups is None:  # a second attempt would call functions twice
+            options = replace(options, backups=False)
+        job = Job(program, program, None, name, options)
+        stages = PipelineStages(
+            tuple(stage.for_nodes() for stage in plan.stages), plan.needs_line_numbers
+        )
+        inputs = [_in_whole_batches(plan, number, data) for number, data in enumerate(inputs)]
+        with contextlib.ExitStack() as pins:
+            for data in stored:
+                _pin(data, pins)
+            try:
+                if options.cache:
+                    cache = reuse.PipelineCache(
+                        self.access, plan, inputs, source_names, options, job.name
+                    )
+                    keyed = tuple(cache.add_call_keys(stages.stages))
+                    stages = stages._replace(stages=keyed, plan_cache=cache.prepare)
+                submitted = submit(self.access, job, inputs, *self.access.capacity(), stages)
+            except FunctionError:
+                _name_unpicklable_step(plan)
+                raise
+            pins.pop_all()
+        handle: PipelineHandle[Any] = PipelineHandle(
+            self.access,
+            submitted,
+            job.name,
+            show_progress=self._show_progress,
+            keeper=self._keeper,
+            began_s=began_s,
+            reads=stored,
+            job=job,
+        )
+        self._on_start(handle)
+        return handle
+
+    def attach(self, submitted: SubmittedJob, name: str) -> PipelineHandle[Any]:
+        """Return a handle for a pipeline that the cluster already has."""
+        return PipelineHandle(
+            self.access, submitted, name, show_progress=self._show_progress, keeper=self._keeper
+        )
+
+
+def name_plan(plan: PipelinePlan, source_name: str) -> str:
+    """Return a name for a pipeline's job: its first input, and the steps of its last stage."""
+    return shortened(f"{source_name}: {plan.stages[-1].name}", NAME_CHARACTERS_MAX)
+
+
+def _pin(data: StoredInput | None, pins: contextlib.ExitStack) -> None:
+    if data is not None:
+        data.hold()
+        pins.callback(data.let_go)
+
+
+def _in_whole_batches(plan: PipelinePlan, source: int, data: Any) -> Any:
+    """Let the splits of a list end where the batches of its steps do."""
+    if not isinstance(data, ItemInput):
+        return data
+    readers = (
+        stage
+        for stage in plan.stages
+        if any(not feed.input.stage and feed.input.source == source for feed in stage.feeds)
+    )
+    return replace(data, multiple=max((stage.batch_size for stage in readers), default=1))
+
+
+def _name_unpicklable_step(plan: PipelinePlan) -> None:
+    """Raise FunctionError for the first step whose function cannot be sent, if there is one."""
+    for part in list_parts(plan):
+        for function in filter(callable, (getattr(part, name, None) for name in _USER_FIELDS)):
+            try:
+                pickle_functions(Job(function, max))
+            except FunctionError as error:
+                text = f"the function of {part.label.text}{str(error).removeprefix('map')}"
+                raise FunctionError(text) from error.__cause__
+
+
+def _release_in_a_thread(datasets: list[Dataset]) -> None:
+    """Any thread can run the garbage collector, even one of the node's own."""
+    for dataset in datasets:
+        threading.Thread(target=dataset.release, name="map-reduce-release").start()

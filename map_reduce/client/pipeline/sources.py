@@ -1,0 +1,158 @@
+"""Holds the data that a pipeline reads, so that every run of it gets the same items."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence, Sized
+from dataclasses import dataclass
+from itertools import accumulate, chain
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.handle import JobHandle
+from map_reduce.client.inputs.dataset import Dataset, StoredInput
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.items.item_splits import stable_items
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.recognition.named_columns import with_columns
+from map_reduce.errors import InputError, shortened
+from map_reduce.files import Files
+from map_reduce.messages import PartItems, Split
+from map_reduce.util.redaction import redact_links
+
+ITEM_BYTES = 100
+"""A guess at the size of an item in a list."""
+
+NAME_CHARACTERS_MAX = 60
+
+
+@dataclass(frozen=True)
+class ReadOnce:
+    """Files for a pipeline that runs only once, so that a preview need not store a whole pipe."""
+
+    files: Files
+
+
+class PipelineSource:
+    """One input of a pipeline.
+
+    An iterator or a pipe can be read only once. So the first run stores it as a dataset, which
+    later runs read. The items that a preview has taken from an iterator are kept until then.
+
+    Args:
+        store: stores data in the cluster; if its second argument is true, for a job with a cache.
+    """
+
+    def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
+        self._is_read_once = isinstance(data, ReadOnce)
+        data = data.files if self._is_read_once else data
+        self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
+        self.is_unordered = isinstance(data, JobHandle)
+        self._data = data
+        self._store = store
+        self._lock = threading.RLock()
+        self._taken: list[Any] = []
+        self._rest = stable_items(data) if isinstance(data, Iterator) else None
+        self._is_lost = False
+
+    def size_bytes(self) -> float:
+        """Return its approximate size, without reading it; infinite if that is unknown."""
+        data = self._data
+        if isinstance(data, StoredInput) and data.is_dataset:
+            return data.size_bytes
+        if isinstance(data, StoredInput | Iterator):
+            return math.inf
+        if isinstance(data, Files | str | os.PathLike) or _are_paths(data):
+            files = describe_input(data, skip_unreadable=True)
+            assert isinstance(files, FileInput)
+            return math.inf if files.pipes else files.size_bytes
+        return ITEM_BYTES * len(data) if isinstance(data, Sized) else math.inf
+
+    def as_table(self, names: Sequence[str]) -> Any:
+        """Return its files as a table with columns of these names; None if nothing would change."""
+        table = with_columns(self._data, names)
+        return None if table is self._data else table
+
+    @property
+    def stored(self) -> StoredInput | None:
+        """The data, if it is in the cluster. It has to be pinned while a job reads it."""
+        return self._data if isinstance(self._data, StoredInput) else None
+
+    def describe(
+        self, skip_unreadable: bool, names: dict[str, str], for_cache: bool = False
+    ) -> AnyInput:
+        """Return all of the data as the input of a job. Raises as ``describe_input``."""
+        with self._lock:
+            self._check_not_lost()
+            if self._rest is not None:
+                self._keep_in_cluster(chain(self._taken, self._rest), for_cache)
+            elif self.stored is None:
+                described = describe_input(self._data, skip_unreadable, names)
+                if not (isinstance(described, FileInput) and described.pipes):
+                    return described
+                self._keep_in_cluster(self._data, for_cache)
+            assert self.stored is not None
+            return _as_items(self.stored.as_source())
+
+    def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
+        """Return an input of which only the beginning may be read. An iterator stays one."""
+        if self._is_read_once:
+            return describe_input(self._data, skip_unreadable)
+        if self._rest is None:
+            return self.describe(skip_unreadable, {})
+        self._check_not_lost()
+        return ItemInput(self._take(self._rest), keyed=False, length=None, is_stable=True)
+
+    def _take(self, rest: Iterator[Any]) -> Iterator[Any]:
+        yield from self._taken[:]
+        try:
+            for item in rest:
+                self._taken.append(item)
+                yield item
+        except Exception:
+            self._is_lost = True
+            raise
+
+    def _keep_in_cluster(self, data: Any, for_cache: bool) -> None:
+        self._is_lost = True  # if this fails, some items are gone
+        self._data = self._store(data, for_cache)
+        self._taken, self._rest, self._is_lost = [], None, False
+
+    def _check_not_lost(self) -> None:
+        if self._is_lost:
+            raise InputError(
+                f"{self.name} can be read only once, and an earlier run of the pipeline failed "
+                "while it did so; build the pipeline again from new data"
+            )
+
+
+def _as_items(source: AnyInput) -> AnyInput:
+    """Number the results of a job, so that each pair has a place, as other items do."""
+    if not isinstance(source, RingInput):
+        return source
+    counts = (split.count if isinstance(split, PartItems) else 0 for split in source.splits)
+    splits: list[Split] = [
+        replace(split, first_index=index) if isinstance(split, PartItems) else split
+        for split, index in zip(source.splits, accumulate(counts, initial=0), strict=False)
+    ]
+    return replace(source, splits=tuple(splits))
+
+
+def _are_paths(data: Any) -> bool:
+    return isinstance(data, list | tuple) and bool(data) and isinstance(data[0], os.PathLike)
+
+
+def _describe(data: Any) -> str:
+    if isinstance(data, str | os.PathLike):
+        return os.fsdecode(data)
+    if isinstance(data, Files) or _are_paths(data):
+        paths = data.paths if isinstance(data, Files) else data
+        return ", ".join(map(os.fsdecode, paths[:3]))
+    if isinstance(data, StoredInput):
+        return "a dataset" if data.is_dataset else "the results of a job"
+    length = f" of {len(data):,}" if isinstance(data, Sized) else ""
+    kind = "array" if type(data).__name__ == "ndarray" else type(data).__name__
+    return f"{'an' if kind[0] in 'aeioAEIO' else 'a'} {kind}{length}"

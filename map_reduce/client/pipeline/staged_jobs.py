@@ -1,0 +1,94 @@
+"""Submits an ordinary job whose map has limits for its calls, as stages that its user does not see
+(``tasks/job_stages.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.line_numbers import uses_key
+from map_reduce.client.inputs.splitter import SplitInput
+from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
+from map_reduce.errors import FunctionError
+from map_reduce.execution.pipeline.job_stages import CALL_STAGE, STORE_STAGE, JobProgram
+from map_reduce.job import Job
+from map_reduce.messages import CachePlan, Stage, StageInput
+from map_reduce.messages.calls import CallLimits
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.functions import pickle_functions, recognise_sum
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.client import seeding
+    from map_reduce.client.cache import calls as cached_calls
+    from map_reduce.execution.seeding import SeededMap
+else:  # only for jobs with a cache or a seed
+    seeding = LazyModule("map_reduce.client.seeding")
+    cached_calls = LazyModule("map_reduce.client.cache.calls")
+
+
+def submit_in_stages(
+    access: Session,
+    job: Job,
+    sources: Sequence[Any],
+    slots: int,
+    loads: Mapping[Member, float],
+    records_max: int | None = None,
+) -> SubmittedJob:
+    """Submit a job as :func:`submit` does; with ``records_max``, for so many of each split."""
+    policy = job.call_policy
+    assert policy is not None
+    sent = job if job.options.seed is None else seeding.seed_job(job, sources)
+    reducing = recognise_sum(sent.reduce), recognise_sum(sent.combine)
+    program = JobProgram(
+        job.map,
+        policy.retry,
+        (*reducing, job.sort, sent.sort_values, job.save_as),
+        passes_keys=uses_key(job.map),
+        records_max=records_max,
+    )
+    if sent.map is not job.map:
+        program.seeded = cast("SeededMap", sent.map)
+    limits, plan_cache = CallLimits(policy.concurrency, policy.rate_per_s), None
+    if (cache := job.options.caching) is not None:
+        calls = cached_calls.describe_calls(CALL_STAGE, "map", job.map, cache)
+        limits = replace(limits, cache_key=calls.key)
+        plan_cache = partial(_plan_cache, access, job.name, calls)
+    samples = (CALL_STAGE,) if job.sort else ()
+    stages = (
+        Stage(
+            "read",
+            tuple(StageInput(source=number) for number in range(len(sources))),
+            keeps_origins=True,
+            records_at_a_time=1 if records_max is None else 0,
+        ),
+        Stage("map", (StageInput(STORE_STAGE),), keeps_origins=True, calls=limits),
+        Stage("reduce", (StageInput(CALL_STAGE),), is_map_only=False, samples=samples),
+    )
+    # This reduce is only for replays. As a partial, it is no ready-made one that would wrap map.
+    staged = Job(program, partial(reducing[0]), None, job.name, job.options)
+    hidden = PipelineStages(stages, numbered=True, plan_cache=plan_cache, is_hidden=True)
+    try:
+        return submit(access, staged, sources, slots, loads, hidden)
+    except FunctionError:
+        pickle_functions(job)  # if one of these is the reason, this error names it
+        raise
+
+
+def _plan_cache(
+    access: Session,
+    job_name: str,
+    calls: cached_calls.CachedCalls,
+    split_input: SplitInput,
+    job_id: str,
+    *stores: object,
+) -> CachePlan:
+    """Only the results of the calls are cached: the other stages run none of the user's map."""
+    tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
+    change = calls.describe_change(access.cache, job_name)
+    calls.note_run(access.cache, job_name, job_id)
+    return CachePlan((), tuple(sorted({*tokens, *calls.fingerprint.tokens})), change)

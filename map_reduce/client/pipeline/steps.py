@@ -1,0 +1,103 @@
+"""The steps of a pipeline as the user has written them: a graph of frozen values.
+
+Each step refers to the steps whose items it takes. Steps are compared by identity: if two steps
+take the items of the same one, the pipeline branches there.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+
+from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
+
+HELPER = "seeding"
+"""The name of the steps that ``placing.py`` adds. They have no numbers."""
+
+
+class SourceFacts(Protocol):
+    """What the planner has to know of data that a pipeline reads."""
+
+    @property
+    def name(self) -> str:
+        """A few words for people."""
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether it is (key, value) pairs whose order depends on the cluster."""
+
+    def size_bytes(self) -> float:
+        """Return its approximate size; infinite if that is unknown."""
+
+
+class Step(msgspec.Struct, frozen=True, eq=False):
+    """A step. ``name`` is such as "filter(is_paid)", and ``place`` such as "job.py:12"."""
+
+    name: str
+    place: str
+    inputs: tuple[Step, ...]
+
+
+class ReadStep(Step, frozen=True, eq=False):
+    sources: tuple[SourceFacts, ...]
+
+
+class ItemStep(Step, frozen=True, eq=False):
+    """A step that takes items one after another, and keeps their order."""
+
+    operation: ItemOperation
+
+
+class SampleStep(ItemStep, frozen=True, eq=False):
+    """``has_seed``: whether the user has given the seed of its operation."""
+
+    has_seed: bool
+
+
+class ConcatStep(Step, frozen=True, eq=False):
+    """Gives the items of its first input, and then those of its second."""
+
+
+class RebalanceStep(Step, frozen=True, eq=False):
+    """Stores its items, so that the next steps are divided into tasks anew."""
+
+
+class GroupStep(Step, frozen=True, eq=False):
+    key: ItemKey
+
+
+class CountStep(Step, frozen=True, eq=False):
+    key: ItemKey
+
+
+class ReduceStep(Step, frozen=True, eq=False):
+    reduce: Any
+    combine: Any
+
+
+class DistinctStep(Step, frozen=True, eq=False):
+    key: ItemKey
+
+
+class SortStep(Step, frozen=True, eq=False):
+    key: ItemKey
+    reverse: bool
+
+
+class JoinStep(Step, frozen=True, eq=False):
+    keys: tuple[ItemKey, ItemKey]
+    how: JoinKind
+
+
+def in_running_order(last: Step) -> list[Step]:
+    """Return a step and all that it depends on, each once, and each after its inputs."""
+    ordered: dict[Step, None] = {}
+    unfinished = [last]  # without recursion: a loop can add thousands of steps
+    while unfinished:
+        step = unfinished[-1]
+        if missing := [earlier for earlier in step.inputs if earlier not in ordered]:
+            unfinished += reversed(missing)
+        else:
+            ordered[unfinished.pop()] = None
+    return list(ordered)

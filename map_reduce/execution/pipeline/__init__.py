@@ -1,0 +1,1 @@
+"""The plan of a pipeline, and the parts that carry it out in worker processes."""

@@ -1,0 +1,172 @@
+"""Gives their functions to the tasks of an ordinary job whose map has limits for its calls.
+
+::
+
+    1. store the arguments of map ─▶ 2. call it, and store its pairs ─▶ 3. shuffle and reduce
+
+Pairs are checked as soon as their call has ended, so that a mistake does not cost all calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from map_reduce import reducers
+from map_reduce.calls import Retry
+from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
+from map_reduce.errors import BadKeyError, BadPairError
+from map_reduce.execution.batches import KEY_UNIT, MapArguments
+from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.map.explain import RejectedPair
+from map_reduce.execution.map.sort_sample import choose_bounds
+from map_reduce.execution.map.wrappers import check_pair
+from map_reduce.execution.pipeline.outputs import PairWriter, SamplingWriter
+from map_reduce.execution.pipeline.side_inputs import read_sample
+from map_reduce.execution.placed import Placed
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.ranges import sorted_keys
+from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
+from map_reduce.execution.stages import StagedFunctions, StageTask
+
+if TYPE_CHECKING:
+    from map_reduce.execution.seeding import SeededMap
+
+STORE_STAGE, CALL_STAGE = 1, 2
+
+
+class JobProgram(StagedFunctions):
+    """The functions of such a job.
+
+    Args:
+        reducing: the job's reduce, combine, sort, sort_values and save_as.
+        passes_keys: if not, map ignores its first argument and gets None. So the cache finds the
+            result for a line that has moved.
+        records_max: how many records of each split are mapped; None: all.
+
+    Attributes:
+        seeded: map with what is needed to seed its calls, if the job has a seed.
+    """
+
+    seeded: SeededMap | None = None
+
+    def __init__(
+        self,
+        map: Callable[[Any, Any], Any],
+        retry: Retry | None,
+        reducing: tuple[Any, ...],
+        *,
+        passes_keys: bool,
+        records_max: int | None,
+    ) -> None:
+        self.map = map
+        self.retry = retry
+        self.reducing = reducing
+        self.passes_keys = passes_keys
+        self.records_max = records_max
+
+    def __call__(self, key: Any, value: Any) -> Any:
+        return self.map(key, value)
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        if task.stage == STORE_STAGE:
+            store = _StoringMap(task, self.passes_keys, self.records_max, self.seeded)
+            return _map_only(store, PairWriter)
+        last = assemble_functions(_stored_pairs, *self.reducing)
+        if task.stage == CALL_STAGE:
+            seeder = None if self.seeded is None else self.seeded.seeder
+            managed = ManagedFunction(self.map, self.retry, spreads=True, seeder=seeder)
+            call = partial(_call_and_check, managed, task, last.sorts)
+            writer = _KeySamplingWriter if last.sorts else _RecordPairsWriter
+            return _map_only(call, writer)._replace(managed=managed)
+        if last.sorts and task.input is not None:
+            sample, combines = task.samples[CALL_STAGE], last.combine is not None
+            return last._replace(bounds=partial(_find_bounds, sample, task.partitions, combines))
+        return last
+
+
+def _map_only(map: Callable[[Any, Any], Any], writer: type[PairWriter]) -> LoadedFunctions:
+    return LoadedFunctions(
+        map, reducers.first, None, open_writer=lambda path, digests: writer(path, digests=digests)
+    )
+
+
+class _StoringMap(PerTask):
+    """Gives the place of each record, and the arguments for its call."""
+
+    def __init__(
+        self, task: StageTask, passes_keys: bool, records_max: int | None, seeded: SeededMap | None
+    ) -> None:
+        self._task = task
+        self._seeded = seeded
+        self._passes_keys = passes_keys or task.is_keyed  # messages name such a record by its key
+        self._records_max = records_max
+
+    def begin(self) -> TaskFunction:
+        numbers = count()
+
+        def store(key: Any, value: Any) -> list[tuple[Any, Any]]:
+            if self._records_max is not None and next(numbers) >= self._records_max:
+                return []
+            path, unit, number = self._task.locate()
+            place = path, KEY_UNIT if self._task.is_keyed and not path else unit, number
+            arguments = MapArguments(key if self._passes_keys else None, value)
+            if self._seeded is not None:
+                return [(place, Placed(self._seeded.find_place(key), arguments))]
+            return [(place, arguments)]
+
+        return TaskFunction(store, no_final_pairs)
+
+
+def _call_and_check(
+    managed: ManagedFunction, task: StageTask, sorts: bool, _: Any, record: MapArguments
+) -> list[tuple[Any, Any]]:
+    """Return the place of a record with the list of its pairs, if it has any."""
+    pairs = []
+    for pair in managed(record):
+        try:
+            pairs.append(check_pair(pair, sorts))
+        except Exception as error:  # the methods of a user's key can raise anything
+            raise RejectedPair(pair, error) from error
+    path, unit, number = task.locate()
+    return [((path, unit if path else "", number), pairs)] if pairs else []
+
+
+def _stored_pairs(_: Any, pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    return pairs
+
+
+class _RecordPairsWriter(PairWriter):
+    """Writes the place of each record, and the list of its pairs."""
+
+    def _explain_unpicklable(
+        self, keys: list[Any], values: list[Any], error: Exception
+    ) -> UserCodeFailure:
+        for key, value in (pair for pairs in values for pair in pairs):
+            for kind, role, part in (BadKeyError, "key", key), (BadPairError, "value", value):
+                if reason := pickling_error(part):
+                    headline = explain_unpicklable(part, role, reason)
+                    return UserCodeFailure(kind, "from map", headline, unpicklable=True)
+        return super()._explain_unpicklable(keys, values, error)
+
+
+class _KeySamplingWriter(_RecordPairsWriter, SamplingWriter):
+    """Also samples the keys of the pairs."""
+
+    def _list_keys(self) -> list[Any]:
+        return [key for pairs in self.values for key, _ in pairs]
+
+
+def _find_bounds(sample: Path, partitions: int, combines: bool) -> list[Any]:
+    """Return the keys that cut the sampled pairs into ranges. Raises UnsortableKeys."""
+    weights = Groups()
+    for key, weight in read_sample(sample):
+        weights[key].append(weight)
+    ordered = sorted_keys(weights)
+    sizes = [1 if combines else sum(weights[key]) for key in ordered]
+    return choose_bounds(ordered, sizes, partitions)

@@ -1,0 +1,187 @@
+"""Joins two sides: against a table that every worker has, or in the groups of a shuffle.
+
+In a shuffle, one key with many items would leave much of the work to one reduce task. So a *hot*
+key, as the samples of both sides show it, is replaced by several *cells*. Each item of the side
+that has more of them goes to one cell, in turn, and each item of the other side goes to all. So
+every pair meets exactly once. Items without a key match nothing, and are spread in the same way.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import count, repeat
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.errors import shown
+from map_reduce.execution.pipeline.keys import KeyFunction, key_function
+from map_reduce.execution.pipeline.plan import (
+    ItemKey,
+    JoinKind,
+    KeyForJoin,
+    ProbeBroadcast,
+    RouteForJoin,
+)
+from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample
+from map_reduce.execution.shuffle.keys import PLAIN, canonical_form
+from map_reduce.util.ordering import is_missing, is_nan
+
+RIGHT, LEFT = 0, 1
+"""The tags of shuffled items, in the order in which they reach a reduce task."""
+
+CELLS_PER_PARTITION = 4
+"""A hot key gets this many cells for each partition that it would fill, since cells are spread by
+chance."""
+
+ITEMS_IN_MEMORY_MAX = 1 << 12
+"""If a key has more right items, they stay in the list of its values, which can be on disk."""
+
+_CELL = "\0a cell of a join"
+"""The first element of the keys of cells."""
+
+_NO_MATCH: Any = object()
+
+ItemExpander = Callable[[Any], list[Any]]
+
+
+class HotKey(NamedTuple):
+    """A key whose items are spread over cells. ``is_left_split``: which side is not copied."""
+
+    number: int
+    cells: int
+    is_left_split: bool
+
+
+def join_key_function(key: ItemKey) -> KeyFunction:
+    """Return the function that gives an item's key, or None if that matches nothing."""
+    get_key, has_columns = key_function(key), isinstance(key, tuple)
+
+    def join_key(item: Any) -> Any:
+        value = get_key(item)
+        if type(value) in PLAIN:
+            return value
+        if any(map(_is_unknown, value)) if has_columns else _is_unknown(value):
+            return None
+        try:
+            hash(value)
+        except TypeError as error:
+            raise TypeError(
+                f"the key {shown(value)} cannot be used for a join: {error}; use a str, a number "
+                "or a tuple"
+            ) from None
+        canonical_form(value)  # raises for a key whose copies are not equal to it
+        return value
+
+    return join_key
+
+
+def _is_unknown(value: Any) -> bool:
+    return type(value) not in PLAIN and (is_missing(value) or is_nan(value))
+
+
+def make_pairs(operation: KeyForJoin) -> ItemExpander:
+    """Return the function that makes the (key, item) pair under which an item is stored."""
+    get_key, keeps_unmatched = join_key_function(operation.key), operation.keeps_unmatched
+    needs_item = operation.is_left or operation.how not in ("semi", "anti")
+
+    def pairs(item: Any) -> list[Any]:
+        key = get_key(item)
+        return [(key, item if needs_item else None)] if key is not None or keeps_unmatched else []
+
+    return pairs
+
+
+def make_probe(operation: ProbeBroadcast, table: JoinTable) -> ItemExpander:
+    """Return the function that joins an item with the items in the table."""
+    get_key, (first, later) = join_key_function(operation.key), table
+    if operation.how in ("semi", "anti"):
+        is_wanted = operation.how == "semi"
+        return lambda item: [item] if (get_key(item) in first) is is_wanted else []
+    is_left, unmatched = operation.is_left, None if operation.keeps_unmatched else _NO_MATCH
+
+    def probe(item: Any) -> list[Any]:
+        key = get_key(item)
+        other = first.get(key, unmatched)
+        if other is _NO_MATCH:
+            return []
+        if key in later:
+            return _pair_with_each(item, [other, *later[key]], is_left)
+        return [(item, other) if is_left else (other, item)]
+
+    return probe
+
+
+def _pair_with_each(item: Any, others: list[Any], is_left: bool) -> list[Any]:
+    return list(zip(repeat(item), others) if is_left else zip(others, repeat(item)))
+
+
+def find_hot_keys(how: JoinKind, left: Path, right: Path, partitions: int) -> dict[Any, HotKey]:
+    """Return the keys that would fill more than a partition, by the samples of both sides."""
+    lefts, rights = _weights(left), _weights(right)
+    partition_items = (lefts.total() + rights.total()) / partitions
+    hot: dict[Any, HotKey] = {}
+    for key, items in (lefts + rights).items():
+        if key is not None and items > partition_items:
+            is_left_split = how in ("semi", "anti") or lefts[key] >= rights[key]
+            split_items = lefts[key] if is_left_split else rights[key]
+            cells = max(1, math.ceil(CELLS_PER_PARTITION * split_items / partition_items))
+            hot[key] = HotKey(len(hot), cells, is_left_split)
+    return hot
+
+
+def _weights(sample: Path) -> Counter[Any]:
+    weights: Counter[Any] = Counter()
+    for key, weight in read_sample(sample):
+        weights[key] += weight
+    return weights
+
+
+def make_router(operation: RouteForJoin, hot: dict[Any, HotKey], partitions: int) -> ItemExpander:
+    """Return the function that gives the pairs under which a stored (key, item) pair is shuffled.
+
+    The value of each is (tag, item, whether it is a copy). It depends only on the earlier pairs of
+    the task, so a task that runs again sends each item to the same cell.
+    """
+    tag = LEFT if operation.is_left else RIGHT
+    needs_one_copy = operation.how in ("semi", "anti")
+    turns: dict[Any, Iterator[int]] = {key: count() for key in (None, *hot)}
+
+    def route(pair: Any) -> list[Any]:
+        key, item = pair
+        if key not in turns:
+            return [(key, (tag, item, False))]
+        turn = next(turns[key])
+        if key is None:
+            cell = turn % (CELLS_PER_PARTITION * partitions)
+            return [((_CELL, -1 - tag, cell), (tag, item, False))]
+        number, cells, is_left_split = hot[key]
+        if operation.is_left == is_left_split:
+            return [((_CELL, number, turn % cells), (tag, item, False))]
+        if needs_one_copy and turn:
+            return []
+        return [((_CELL, number, cell), (tag, item, True)) for cell in range(cells)]
+
+    return route
+
+
+def join_group(how: JoinKind, key: Any, values: list[Any]) -> Iterator[Any]:
+    """Yield the results for the tagged items of one key or cell.
+
+    A copy is never unmatched: the sample has shown an item of the other side, in some cell.
+    """
+    first_left = bisect_left(values, LEFT, key=itemgetter(0))
+    rights, lefts = values[:first_left], values[first_left:]
+    if how in ("semi", "anti"):
+        if bool(rights) is (how == "semi"):
+            yield from (left for _, left, _ in lefts)
+    elif rights and lefts:
+        rights = list(rights) if len(rights) <= ITEMS_IN_MEMORY_MAX else rights
+        yield from ((left, right) for _, left, _ in lefts for _, right, _ in rights)
+    elif lefts and how in ("left", "outer"):
+        yield from ((left, None) for _, left, is_copy in lefts if not is_copy)
+    elif rights and how in ("right", "outer"):
+        yield from ((None, right) for _, right, is_copy in rights if not is_copy)

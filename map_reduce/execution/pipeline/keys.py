@@ -1,0 +1,92 @@
+"""Finds the keys of items, and gives them the form in which they can be shuffled."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Set
+from typing import Any
+
+from map_reduce.errors import did_you_mean, shortened, shown
+from map_reduce.execution.pipeline.plan import ItemKey
+from map_reduce.execution.shuffle.keys import PLAIN
+from map_reduce.util.column_names import find_name
+from map_reduce.util.nested import MISSING, find_nested
+
+KeyFunction = Callable[[Any], Any]
+
+
+def key_function(key: ItemKey) -> KeyFunction:
+    """Return the function that gives an item's key."""
+    if key is None:
+        return lambda item: item
+    if isinstance(key, tuple):
+        columns = [_column_getter(name) for name in key]
+        return lambda item: tuple([column(item) for column in columns])
+    return _column_getter(key) if isinstance(key, str | int) else key
+
+
+def _column_getter(name: str | int) -> KeyFunction:
+    def column(item: Any) -> Any:
+        try:
+            return item[name]
+        except (LookupError, TypeError):
+            if (value := _find_column(item, name)) is not MISSING:
+                return value
+        raise _no_column_error(item, name)
+
+    return column
+
+
+def _find_column(item: Any, name: str | int) -> Any:
+    """Return a column of a dict, an attribute of an object, or the column of a row in a pair."""
+    if isinstance(item, Mapping):
+        value = find_nested(item, name)
+        return item.get(find_name(name, item) or name, MISSING) if value is MISSING else value
+    if type(item) is tuple and isinstance(name, str):
+        return _find_in_pair(item, name)
+    has_attributes = isinstance(name, str) and type(item).__module__ != "builtins"
+    return getattr(item, str(name), MISSING) if has_attributes else MISSING
+
+
+def _find_in_pair(pair: tuple[Any, ...], name: str) -> Any:
+    """Return the column of the pair's rows, as a join or a dict of reducers gives them. A missing
+    side of a join can be the one that has it."""
+    values = [value for row in pair if (value := _find_column(row, name)) is not MISSING]
+    if any(value != values[0] and value is not values[0] for value in values[1:]):
+        raise KeyError(
+            f"both sides of the pair have a column {name!r}, with different values; choose one "
+            f"with a function, such as lambda pair: pair[0][{name!r}]"
+        )
+    return values[0] if values else None if any(row is None for row in pair) else MISSING
+
+
+def _no_column_error(item: Any, name: str | int) -> Exception:
+    rows = item if type(item) is tuple else (item,)
+    names = [str(known) for row in rows if isinstance(row, Mapping) for known in row]
+    if not names:
+        return TypeError(
+            f"the item {shown(item)}, of type {type(item).__name__}, has no column {name!r}. Give "
+            "a function as the key, or read a table with Csv(…), JsonLines(…) or Parquet(…)"
+        )
+    listed = shortened(", ".join(names))
+    return KeyError(f"no column {name!r}{did_you_mean(str(name), names)}; the columns are {listed}")
+
+
+def frozen(value: Any) -> Any:
+    """Return a key that equals another one if the values do, even if they are dicts, lists or sets.
+
+    Such a key is a tuple that begins with the type, which no tuple of the user's is likely to do.
+    """
+    if type(value) in PLAIN:
+        return value
+    if isinstance(value, tuple) and type(value).__eq__ is tuple.__eq__:
+        return tuple(map(frozen, value))
+    if isinstance(value, list):
+        return (list, *map(frozen, value))
+    if isinstance(value, Mapping):
+        return dict, frozenset(zip(value, map(frozen, value.values()), strict=True))
+    if isinstance(value, Set):
+        return frozenset(value)
+    if type(value).__hash__ is None and hasattr(value, "__dataclass_fields__"):
+        fields = value.__dataclass_fields__.values()
+        return (type(value), *(frozen(getattr(value, f.name)) for f in fields if f.compare))
+    return value

@@ -1,0 +1,146 @@
+"""Runs operations on items that carry their places (``client/pipeline/placing.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cached_property, partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+from map_reduce.counters import counter, counting
+from map_reduce.execution.pipeline import fusion, plan
+from map_reduce.execution.pipeline.fusion import ItemFunction
+from map_reduce.execution.pipeline.joins import join_key_function
+from map_reduce.execution.pipeline.keys import key_function
+from map_reduce.execution.placed import Placed
+from map_reduce.execution.places import digest_text, place_of_key
+from map_reduce.execution.progress import RecordPlace
+from map_reduce.execution.seeding import Seeder
+
+RESULTS_PER_SEED = 1 << 12
+"""Later steps run while a function yields, and seed the same generators. So it is seeded anew for
+each run of this many results."""
+
+
+def make_placer(
+    operation: plan.PlacingOperation, locate: Callable[[], RecordPlace]
+) -> ItemFunction:
+    """Return the function that gives an item the place of the record that is being mapped."""
+    if isinstance(operation, plan.NumberBatches):
+        size = operation.size
+        return lambda item: (locate()[2] // size, item)
+    places = operation.places
+    if places.by_key:
+        return place_by_key
+
+    def place(item: Any) -> Placed:
+        path, _, number = locate()
+        return Placed(places.of_record(path, number), item)
+
+    return place
+
+
+def place_by_key(pair: tuple[Any, Any]) -> Placed:
+    """Give a (key, value) pair the place of its key."""
+    return Placed(place_of_key(pair[0]), pair)
+
+
+def place_pair(pair: tuple[Placed | None, Placed | None]) -> Placed:
+    """Give a pair of a join one place."""
+    places, items = zip(*(side or ("", None) for side in pair), strict=True)
+    return Placed(digest_text(repr(places)).hex(), items)
+
+
+def make_batch(group: tuple[int, list[tuple[int, Any]]]) -> Placed:
+    """Make one item of those that have the same number of a batch."""
+    number, pairs = group
+    return Placed(_extend("", number), [item for _, item in pairs])
+
+
+def _extend(place: str, number: int) -> str:
+    """Return the place of a part of an item. Such places sort as their numbers do."""
+    digits = f"{number:x}"
+    return f"{place}\0{len(digits):x}{digits}"
+
+
+class MarkPlace(plan.PlanFunction, frozen=True):
+    """Tells the items of the second input of a concat from those of the first."""
+
+    number: int
+
+    def __call__(self, placed: Placed) -> Placed:
+        return Placed(f"{placed.place}\0+{self.number}", placed.item)
+
+
+class PlacedKey(plan.PlanFunction, frozen=True, dict=True):
+    """The key of a step whose items have places."""
+
+    key: plan.ItemKey
+    seeder: Seeder | None
+    is_for_join: bool = False
+
+    def __call__(self, placed: Placed) -> Any:
+        return self._get_key(placed)
+
+    @cached_property
+    def _get_key(self) -> ItemFunction:
+        get_key = (join_key_function if self.is_for_join else key_function)(self.key)
+        return partial(_call, get_key, self.seeder if callable(self.key) else None)
+
+
+def _call(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Any:
+    if seeder is not None:
+        seeder.prepare(function, placed.place)
+    return function(placed.item)
+
+
+def adapt(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFunction:
+    """Return the function of an operation, for items with places."""
+    if isinstance(operation, plan.TryBatches):
+        return partial(_retry if operation.is_retry else _try_batch, function, operation.seeder)
+    is_call = isinstance(operation, plan.CallPlaced)
+    seeder = None if is_call else operation.seeder  # managed calls were seeded as they were made
+    method = operation.method if isinstance(operation, plan.CallPlaced) else ""
+    if method == "filter" or isinstance(operation, plan.FilterPlaced):
+        return partial(_call, function, seeder)
+    if method == "map" or isinstance(operation, plan.MapPlaced):
+        return lambda placed: Placed(placed.place, _call(function, seeder, placed))
+    return partial(_expand, function, seeder)
+
+
+def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterator[Placed]:
+    results, count = fusion.iterate_results(_call(function, seeder, placed)), 0
+    while some := [*islice(results, RESULTS_PER_SEED)]:
+        for count, item in enumerate(some, count + 1):  # noqa: B020  it goes on counting
+            yield Placed(_extend(placed.place, count), item)
+        if seeder is not None and len(some) == RESULTS_PER_SEED:
+            seeder.prepare(function, f"{placed.place}\0after {count}")
+
+
+class _FromFailedBatch(NamedTuple):
+    """An item of a batch that has failed. It is tried again, as a batch of its own."""
+
+    item: Any
+
+    def __repr__(self) -> str:
+        return repr(Placed("", self.item))
+
+
+def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> list[Placed]:
+    try:
+        with counting() as counts:
+            results = [*_expand(function, seeder, batch._replace(item=[*batch.item]))]
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  the item that is the reason raises it again
+        numbered = enumerate(batch.item)
+        return [Placed(_extend(batch.place, at), _FromFailedBatch(item)) for at, item in numbered]
+    for name, amount in counts.items():
+        counter(name).add(amount)
+    return results
+
+
+def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> list[Placed]:
+    if type(placed.item) is not _FromFailedBatch:
+        return [placed]
+    return [*_expand(function, seeder, placed._replace(item=[*placed.item]))]

@@ -1,0 +1,333 @@
+"""The plan of a pipeline: frozen values that say what each task does.
+
+A plan is a series of *stages*. A stage maps its *feeds*, each of which is an input with the
+*operations* that are applied to its items. Then its *output* writes the items, or shuffles them.
+
+The plan is pickled with the user's functions, and stored in the ring. So the names of these classes
+and the order of their fields are a format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from map_reduce.calls import CallPolicy
+from map_reduce.execution.places import InputPlaces
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.messages.calls import CallLimits
+from map_reduce.messages.stages import Stage, StageInput
+
+if TYPE_CHECKING:
+    from map_reduce.execution.seeding import Seeder
+
+ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
+"""How the key of an item is found: a function, a column, several columns, or the item itself."""
+
+JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
+
+UNLABELLED = StepLabel(-1, "")
+
+
+class ItemOperation(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that is done with each item. The planner gives it the label of its step."""
+
+    label: StepLabel = UNLABELLED
+
+
+class MapItems(ItemOperation, frozen=True):
+    function: Callable[[Any], Any]
+
+
+def drop_contents(item: Any) -> None:
+    """Replaces a group that is only counted, since it can be too large to store as one item."""
+
+
+class FilterItems(ItemOperation, frozen=True):
+    function: Callable[[Any], Any]
+
+
+class FlatMapItems(ItemOperation, frozen=True):
+    function: Callable[[Any], Any]
+
+
+class ApplyReadyMade(ItemOperation, frozen=True):
+    """Replaces each item by the pairs that a function of :mod:`map_reduce.maps` gives for it."""
+
+    ready_made: Callable[[Any, Any], Any]
+
+    @property
+    def function(self) -> Callable[[Any], Any]:
+        return partial(getattr(self.ready_made, "pick", self.ready_made), None)
+
+
+class MapBatches(ItemOperation, frozen=True):
+    function: Callable[[list[Any]], Any]
+    size: int
+
+
+def keep_batch(batch: list[Any]) -> list[list[Any]]:
+    """Makes one item of a batch, for a :class:`CallItems`."""
+    return [batch]
+
+
+class CallItems(ItemOperation, frozen=True):
+    """A step whose calls the library manages. It is the only operation of its stage.
+
+    Attributes:
+        method: says what becomes of the function's results.
+        batch_size: if it is not 0, the stage before has stored lists of this many items.
+    """
+
+    function: Callable[[Any], Any]
+    policy: CallPolicy
+    method: Literal["map", "filter", "flat_map"]
+    batch_size: int = 0
+
+
+class SampleItems(ItemOperation, frozen=True):
+    """``depth``: how many samples come before it, so that those with one seed are independent."""
+
+    fraction: float
+    seed: int
+    depth: int = 0
+
+
+class PlaceRecords(ItemOperation, frozen=True):
+    """Gives each record of a source its place (``placing.py``)."""
+
+    places: InputPlaces
+
+
+class PlaceByPosition(PlaceRecords, frozen=True):
+    """Takes the position of each item as its place. The items are stored first, to count them."""
+
+    places: InputPlaces = InputPlaces()
+
+
+class NumberBatches(ItemOperation, frozen=True):
+    """Makes a (number of its batch, item) pair of each item, which is stored first as well."""
+
+    size: int
+
+
+class MapPlaced(MapItems, frozen=True):
+    """Like the next four, it takes items with places. ``seeder`` seeds the function's calls."""
+
+    seeder: Seeder | None
+
+
+class FilterPlaced(FilterItems, frozen=True):
+    seeder: Seeder | None
+
+
+class FlatMapPlaced(FlatMapItems, frozen=True):
+    seeder: Seeder | None
+
+
+class ApplyToPlaced(ApplyReadyMade, frozen=True):
+    seeder: Seeder | None
+
+
+class CallPlaced(CallItems, frozen=True):
+    seeder: Seeder | None = None
+
+
+class TryBatches(FlatMapPlaced, frozen=True):
+    """Maps whole batches, and passes on the items of one that fails. The retry maps each of these
+    alone, so that only the bad ones are left out."""
+
+    is_retry: bool
+
+
+PlacingOperation = PlaceRecords | NumberBatches
+PlacedOperation = MapPlaced | FilterPlaced | FlatMapPlaced | ApplyToPlaced | CallPlaced
+
+
+class PlanFunction(msgspec.Struct, frozen=True):
+    """A function that the library adds to a plan. The cache takes its fields as the plan's own."""
+
+
+class KeyItems(ItemOperation, frozen=True):
+    """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
+    "count" it makes only the key."""
+
+    key: ItemKey
+    purpose: Literal["group", "count", "distinct", "sort", "top"]
+
+
+class NumberTies(ItemOperation, frozen=True):
+    """Prepares stored (key, item) pairs for the shuffle of a sort."""
+
+    reverse: bool
+
+
+class JoinOperation(ItemOperation, frozen=True):
+    """An operation on the items of one side of a join."""
+
+    how: JoinKind
+    is_left: bool
+
+    @property
+    def keeps_unmatched(self) -> bool:
+        """Whether the result has the items of this side that match nothing."""
+        return self.how in (("left", "outer", "anti") if self.is_left else ("right", "outer"))
+
+
+class KeyForJoin(JoinOperation, frozen=True):
+    """Makes a (key, item) pair of each item that can be in the join's result."""
+
+    key: ItemKey
+
+
+class ProbeBroadcast(JoinOperation, frozen=True):
+    """Joins each item with the other side, which is the output of ``stage``."""
+
+    key: ItemKey
+    stage: int
+
+
+class RouteForJoin(JoinOperation, frozen=True):
+    """Prepares stored (key, item) pairs for the shuffle of a join. ``sides`` are the stages that
+    have stored the left and the right side."""
+
+    sides: tuple[int, int]
+
+
+class Feed(msgspec.Struct, frozen=True):
+    """An input of a stage, and the operations that run on its items, fused into one function."""
+
+    input: StageInput
+    operations: tuple[ItemOperation, ...] = ()
+
+
+class StageOutput(msgspec.Struct, frozen=True, kw_only=True):
+    """What a stage does with the items of its feeds. ``label`` is that of the step that asks for
+    it."""
+
+    label: StepLabel = UNLABELLED
+
+
+class StoreItems(StageOutput, frozen=True):
+    """Stores the items; with ``limit``, only the first ones of each task."""
+
+    with_origins: bool = False
+    limit: int | None = None
+
+
+class StorePairs(StageOutput, frozen=True):
+    """Stores (key, item) pairs for a join or a sort, and a sample of their keys."""
+
+
+class CountItems(StageOutput, frozen=True):
+    """Stores nothing but the number of the items."""
+
+
+class StoreBest(StageOutput, frozen=True):
+    """Stores the ``count`` (key, item) pairs of each task that come first if they are sorted."""
+
+    count: int
+    reverse: bool
+
+
+class WriteFiles(StageOutput, frozen=True):
+    format: str
+
+
+class Shuffle(StageOutput, frozen=True):
+    """Groups (key, value) pairs by their keys."""
+
+
+class ReduceGroups(Shuffle, frozen=True):
+    reduce: Callable[[Any, Any], Any]
+    combine: Callable[[Any, Any], Any] | None
+
+
+class CountGroups(Shuffle, frozen=True):
+    """Counts its items, which are keys and not pairs."""
+
+
+class CollectGroups(Shuffle, frozen=True):
+    """Gives (key, values) pairs. The ``operations`` run on them before they are stored, so a group
+    need not fit in memory."""
+
+    operations: tuple[ItemOperation, ...] = ()
+
+
+class FirstOfGroups(Shuffle, frozen=True):
+    """Gives the first value of each key."""
+
+
+class SortGroups(Shuffle, frozen=True):
+    """Gives all values in the order of their keys. The stage ``sample`` has stored them."""
+
+    sample: int
+    reverse: bool
+
+
+class JoinGroups(Shuffle, frozen=True):
+    """Gives the pairs of a join. ``sides``: see :class:`RouteForJoin`."""
+
+    how: JoinKind
+    sides: tuple[int, int]
+
+
+class PlannedStage(msgspec.Struct, frozen=True):
+    """One pass over some feeds. ``name`` lists its steps, for people."""
+
+    name: str
+    feeds: tuple[Feed, ...]
+    output: StageOutput
+
+    @property
+    def operations(self) -> list[ItemOperation]:
+        """All operations of the stage."""
+        later = self.output.operations if isinstance(self.output, CollectGroups) else ()
+        return [*(operation for feed in self.feeds for operation in feed.operations), *later]
+
+    @property
+    def batch_size(self) -> int:
+        """The size of the stage's largest batches; 1 if it has none."""
+        return max((op.size for op in self.operations if isinstance(op, MapBatches)), default=1)
+
+    @property
+    def call(self) -> CallItems | None:
+        """Its operation, if it is a stage of managed calls."""
+        return next((op for op in self.feeds[0].operations if isinstance(op, CallItems)), None)
+
+    def for_nodes(self) -> Stage:
+        """Describe the stage without its functions, as the job's master needs it."""
+        output = self.output
+        samples: tuple[int, ...] = ()
+        if isinstance(output, SortGroups | JoinGroups):
+            samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
+        stores = output if isinstance(output, StoreItems) else StoreItems()
+        policy = None if self.call is None else self.call.policy
+        return Stage(
+            self.name,
+            tuple(feed.input for feed in self.feeds),
+            is_map_only=not isinstance(output, Shuffle),
+            samples=samples,
+            keeps_origins=stores.with_origins,
+            reverses=isinstance(output, SortGroups) and output.reverse,
+            records_at_a_time=self.batch_size if stores.limit is None else 0,
+            calls=None if policy is None else CallLimits(policy.concurrency, policy.rate_per_s),
+        )
+
+
+class PipelinePlan(msgspec.Struct, frozen=True):
+    """The stages of a pipeline, in the order in which they run. They are numbered from 1."""
+
+    stages: tuple[PlannedStage, ...]
+
+    @property
+    def needs_line_numbers(self) -> bool:
+        """Whether its own operations need to know where each record comes from."""
+        return any(
+            (isinstance(stage.output, StoreItems) and stage.output.with_origins)
+            or any(isinstance(operation, PlaceRecords) for operation in stage.operations)
+            for stage in self.stages
+        )

@@ -1,0 +1,311 @@
+"""Gives each task of a pipeline its functions, made from the plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from map_reduce import maps, reducers
+from map_reduce.counters import PerTask, TaskFunction
+from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
+from map_reduce.execution.pipeline.fusion import ItemChain
+from map_reduce.execution.pipeline.keys import frozen, key_function
+from map_reduce.execution.pipeline.side_inputs import read_table
+from map_reduce.execution.stages import StagedFunctions, StageTask
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.util.lazy import LazyModule
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline import placed_items
+else:  # only for pipelines with a seed or a sample
+    placed_items = LazyModule("map_reduce.execution.pipeline.placed_items")
+
+SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
+"""The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
+no faster with more."""
+
+_FUSION_OF_METHODS = {"map": fusion.transform, "filter": fusion.select, "flat_map": fusion.expand}
+
+_Value = TypeVar("_Value")
+
+
+class PipelineProgram(StagedFunctions):
+    """The functions of a pipeline's job. Its pickle is the plan."""
+
+    def __init__(self, pipeline: plan.PipelinePlan) -> None:
+        self.plan = pipeline
+        self._stage: _StageProgram | None = None  # the last one that this process has worked for
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        if self._stage is None or self._stage.number != task.stage:
+            self._stage = _StageProgram(task.stage, self.plan.stages[task.stage - 1])
+        return self._stage.for_task(task)
+
+    def __call__(self, step: int, arguments: Any) -> Any:
+        labelled = next(part for part in list_parts(self.plan) if part.label.number == step)
+        return _function_to_replay(labelled)(*arguments)
+
+
+def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.ItemOperation | plan.StageOutput]:
+    """Yield all parts of a plan that can have functions of the user."""
+    for stage in pipeline.stages:
+        yield from stage.operations
+        yield stage.output
+
+
+def _function_to_replay(part: Any) -> Callable[..., Any]:
+    if isinstance(part, plan.WriteFiles):
+        return files.item_encoder(part.format)
+    if isinstance(part, plan.JoinOperation):
+        return joins.join_key_function(getattr(part, "key", None))
+    if isinstance(part, plan.KeyItems):
+        return key_function(part.key)
+    function: Callable[..., Any] = part.function if hasattr(part, "function") else part.reduce
+    if isinstance(part, plan.CallPlaced):
+        return lambda placed: function(placed.item)
+    if isinstance(part, plan.PlacedOperation):
+        return placed_items.adapt(part, function)
+    return function
+
+
+class _FusedMap(PerTask):
+    """The map function of a feed. ``fuse`` returns its chain, with batches or without."""
+
+    def __init__(self, fuse: Callable[[bool], ItemChain], is_keyed: bool) -> None:
+        self._fuse = fuse
+        self._is_keyed = is_keyed
+
+    def begin(self) -> TaskFunction:
+        return self._begin(self._fuse(True))
+
+    def begin_record_by_record(self) -> TaskFunction:
+        return self._begin(self._fuse(False))
+
+    def _begin(self, chain: ItemChain) -> TaskFunction:
+        one = chain.one
+        if self._is_keyed:
+            return TaskFunction(lambda key, value: one((key, value)), chain.end)
+        return TaskFunction(lambda _, record: one(record), chain.end)
+
+
+class _StageProgram:
+    """The functions of one stage. It reads each side input once for all tasks of its process."""
+
+    def __init__(self, number: int, stage: plan.PlannedStage) -> None:
+        self.number = number
+        self._stage = stage
+        self._side_values: dict[int, Any] = {}
+        call = stage.call
+        self._managed = None
+        if call is not None:
+            seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
+            self._managed = ManagedFunction(call.function, call.policy.retry, seeder=seeder)
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        output = self._stage.output
+        mapper = _FusedMap(partial(self._fuse_feed, task), task.is_keyed)
+        if isinstance(output, plan.Shuffle):
+            functions = self._shuffle_functions(mapper, output, task)
+        else:
+            limit = output.limit if isinstance(output, plan.StoreItems) else None
+            functions = LoadedFunctions(
+                mapper, reducers.first, None, open_writer=_choose_writer(output), limit=limit
+            )
+        if isinstance(output, plan.JoinGroups | plan.SortGroups):
+            functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
+        if task.input is not None:
+            operations = self._stage.feeds[task.input].operations
+            functions = functions._replace(ready_made=_find_ready_made(operations, output))
+        return functions._replace(
+            step=output.label if output.label.text else None, managed=self._managed
+        )
+
+    def _shuffle_functions(
+        self, mapper: _FusedMap, output: plan.Shuffle, task: StageTask
+    ) -> LoadedFunctions:
+        match output:
+            case plan.ReduceGroups():
+                return assemble_functions(mapper, output.reduce, output.combine)
+            case plan.CountGroups():
+                return assemble_functions(mapper, reducers.sum, None)
+            case plan.CollectGroups(operations=()):
+                return LoadedFunctions(mapper, lambda key, values: values, None)
+            case plan.CollectGroups():
+                one = self._fuse(output.operations, fusion.AS_VALUES, task, True).one
+                functions = LoadedFunctions(
+                    mapper, lambda key, values: map(itemgetter(1), one((key, values))), None
+                )
+            case plan.FirstOfGroups():
+                functions = LoadedFunctions(mapper, _first_item, reducers.first.combine)
+            case plan.JoinGroups():
+                functions = LoadedFunctions(mapper, partial(joins.join_group, output.how), None)
+            case plan.SortGroups():
+                functions = self._sort_functions(mapper, output, task)
+        if task.input is not None:
+            return functions
+        return functions._replace(open_writer=_choose_writer(output), flattens=True)
+
+    def _sort_functions(
+        self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask
+    ) -> LoadedFunctions:
+        reduce = sorting.in_reverse_order if output.reverse else sorting.in_order_of_input
+        bounds = None
+        if task.input is not None:
+            sample = task.samples[output.sample]
+            bounds = partial(self._once, 0, partial(sorting.find_bounds, sample, task.partitions))
+        return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
+
+    def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
+        assert task.input is not None
+        operations = self._stage.feeds[task.input].operations
+        return self._fuse(operations, _end_of_chain(self._stage.output, task), task, has_batches)
+
+    def _fuse(
+        self,
+        operations: tuple[plan.ItemOperation, ...],
+        end: ItemChain,
+        task: StageTask,
+        has_batches: bool,
+    ) -> ItemChain:
+        chain = end
+        for operation in reversed(operations):
+            label = operation.label
+            if isinstance(operation, plan.MapBatches):
+                cannot_fail = operation.function is plan.keep_batch
+                size = operation.size if has_batches or cannot_fail else 1
+                function = _traced(operation.function, label, task)
+                chain = fusion.in_batches(function, size, label, chain)
+            else:
+                put_before, function = self._item_function(operation, task)
+                if isinstance(operation, plan.PlacedOperation):
+                    function = placed_items.adapt(operation, function)
+                chain = put_before(_traced(function, label, task), label, chain)
+        return chain
+
+    def _item_function(
+        self, operation: plan.ItemOperation, task: StageTask
+    ) -> tuple[Callable[..., ItemChain], fusion.ItemFunction]:
+        """Return how an operation is fused, and its function for one item."""
+        match operation:
+            case plan.MapItems():
+                return fusion.transform, operation.function
+            case plan.FilterItems():
+                return fusion.select, operation.function
+            case plan.FlatMapItems() | plan.ApplyReadyMade():
+                return fusion.expand, operation.function
+            case plan.CallItems():
+                assert self._managed is not None
+                return _FUSION_OF_METHODS[operation.method], self._managed
+            case plan.SampleItems():
+                return fusion.select, sampling.make_sampler(operation, task.locate)
+            case plan.PlaceRecords() | plan.NumberBatches():
+                return fusion.transform, placed_items.make_placer(operation, task.locate)
+            case plan.KeyItems():
+                return fusion.transform, _pair_function(operation)
+            case plan.NumberTies():
+                numbered = sorting.number_ties(lambda: task.locate()[2], operation.reverse)
+                return fusion.transform, numbered
+        return fusion.expand, self._join_function(operation, task)
+
+    def _join_function(self, operation: plan.ItemOperation, task: StageTask) -> joins.ItemExpander:
+        if isinstance(operation, plan.KeyForJoin):
+            return joins.make_pairs(operation)
+        if isinstance(operation, plan.ProbeBroadcast):
+            table = self._once(operation.stage, partial(read_table, task.outputs[operation.stage]))
+            return joins.make_probe(operation, table)
+        assert isinstance(operation, plan.RouteForJoin)
+        left, right = (task.samples[side] for side in operation.sides)
+        hot = self._once(
+            0, partial(joins.find_hot_keys, operation.how, left, right, task.partitions)
+        )
+        return joins.make_router(operation, hot, task.partitions)
+
+    def _once(self, stage: int, read: Callable[[], _Value]) -> _Value:
+        """Return what ``read`` makes of the output of a stage or, for 0, of the samples."""
+        if stage not in self._side_values:
+            self._side_values[stage] = read()
+        value: _Value = self._side_values[stage]
+        return value
+
+
+def _find_ready_made(
+    operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
+) -> Callable[[Any, Any], Any] | None:
+    """Return the ready-made map that gives the same pairs as a feed, if there is one."""
+    match operations, output:
+        case (plan.ApplyReadyMade(ready_made=function),), plan.ReduceGroups():
+            return function
+        case (plan.KeyItems(key=key, purpose="count"),), plan.CountGroups():
+            names: Any = key
+            if all(type(name) is str for name in (key if isinstance(key, tuple) else [key])):
+                return maps.fields(names)
+    return None
+
+
+def _traced(
+    function: fusion.ItemFunction, label: StepLabel, task: StageTask
+) -> fusion.ItemFunction:
+    """Return a step's function. If the attempt traces crashes, it notes its step first."""
+    if (note_step := task.note_step) is None:
+        return function
+
+    def traced(item: Any) -> Any:
+        note_step(label)
+        return function(item)
+
+    return traced
+
+
+def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:
+    return items[:1]
+
+
+def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
+    get_key = key_function(operation.key)
+    if operation.purpose == "count":
+        return get_key
+    if operation.purpose == "group" and issubclass(type(operation.key), plan.PlanFunction):
+        return lambda placed: (get_key(placed), placed.item)  # a group has a place of its own
+    if operation.purpose in ("group", "top"):
+        return lambda item: (get_key(item), item)
+    convert = frozen if operation.purpose == "distinct" else sorting.sortable
+    return lambda item: (convert(get_key(item)), item)
+
+
+def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
+    """Return the chain that turns a stage's items into the pairs that its output needs."""
+    if isinstance(output, plan.CountGroups):
+        return fusion.AS_KEYS
+    if isinstance(output, plan.CountItems):
+        return fusion.AS_MARKS
+    if isinstance(output, plan.Shuffle | plan.StorePairs):
+        return fusion.AS_PAIRS
+    if isinstance(output, plan.StoreItems) and output.with_origins:
+        return fusion.keyed_by(task.locate)
+    if isinstance(output, plan.WriteFiles):
+        return fusion.transform(files.item_encoder(output.format), output.label, fusion.AS_VALUES)
+    return fusion.AS_VALUES
+
+
+def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
+    writer: Callable[..., Any]
+    match output:
+        case plan.WriteFiles():
+            writer = partial(files.open_file_writer, output.format)
+        case plan.StoreBest():
+            writer = partial(outputs.BestWriter, count=output.count, reverse=output.reverse)
+        case plan.CountItems():
+            writer = outputs.CountingWriter
+        case plan.StorePairs():
+            writer = outputs.SamplingWriter
+        case plan.StoreItems(with_origins=True):
+            writer = outputs.PairWriter
+        case plan.SortGroups(reverse=True):
+            writer = outputs.ReversingWriter
+        case _:
+            writer = outputs.ItemWriter
+    return lambda path, digests: writer(path, digests=digests)

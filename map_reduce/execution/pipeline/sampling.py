@@ -1,0 +1,37 @@
+"""Chooses the items of a sample.
+
+The choice depends on the seed and on the place of each item (``client/pipeline/placing.py``), and
+not on a generator of random numbers. So it is the same however the items are divided into tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from map_reduce.execution.pipeline.plan import SampleItems
+from map_reduce.execution.placed import Placed
+from map_reduce.execution.places import digest_text
+from map_reduce.execution.progress import RecordPlace
+
+_DIGEST_BYTES = 8
+
+
+def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Callable[[Any], bool]:
+    """Return the function that says whether the next item is in the sample."""
+    threshold = sample.fraction * (1 << 8 * _DIGEST_BYTES)
+    last_record, ordinal = None, 0
+
+    def find_place() -> str:
+        """Items have no places in the plans that earlier releases have stored."""
+        nonlocal last_record, ordinal
+        path, _, number = record = locate()
+        last_record, ordinal = record, ordinal + 1 if record == last_record else 0
+        return f"{number} {ordinal} {path}"
+
+    def is_chosen(item: Any) -> bool:
+        place = item.place if type(item) is Placed else find_place()
+        digest = digest_text(f"{sample.seed} {sample.depth} {place}", _DIGEST_BYTES)
+        return int.from_bytes(digest, "big") < threshold
+
+    return is_chosen

@@ -1,1 +1,0 @@
-"""The parts of pipelines that run in worker processes."""

@@ -1,0 +1,295 @@
+"""Reads the names of the columns of a CSV file from its header."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, count, islice
+
+import msgspec
+
+from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
+from map_reduce.messages.splits import TextFormat
+from map_reduce.readers.csv.dialect import (
+    BYTE_ORDER_MARK,
+    END_SENTINEL,
+    NO_QUOTES_ADVICE,
+    csv_reader,
+    long_fields,
+)
+from map_reduce.readers.csv.quotes import swallows_rows, with_doubled_quotes
+from map_reduce.readers.csv.separator import QUOTED_TO_END, SEPARATORS, detect_separator, with_space
+from map_reduce.readers.csv.title import Title, find_title
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
+from map_reduce.readers.line_endings import has_unambiguous_line_end, line_ends
+from map_reduce.readers.lines import Lines, PieceAt, decode_leniently
+from map_reduce.util.user_warnings import warn
+
+HEADER_LINES_MAX = 100
+
+
+LINES_BELOW_TITLE = 20
+
+
+SAMPLE_LINES = 200
+
+
+_SPACED_SEPARATORS = [f"{sign} " for sign in SEPARATORS]
+
+
+_UNUSUAL_SEPARATORS = "^:~¦§\x01\x1f"
+
+
+_EMPTY_ROW = f" \r\n{SEPARATORS}"
+"""The characters of an empty row. Spreadsheets write rows that contain only separators."""
+
+
+_QUOTED = re.compile(r'"[^"]*"')
+
+
+_OTHER_FORMATS = {
+    '{"': ("JSON", "Pass JsonLines(…)"),
+    "[{": ("JSON", "Pass JsonArray(…)"),
+    "<!doctype": ("a web page", "It may be the error or login page of a download"),
+    "<html": ("a web page", "It may be the error or login page of a download"),
+    "<table": ("a web page", "Save it as CSV, for example from a spreadsheet"),
+    "<?xml": ("XML", "It may be the error message of a download"),
+}
+
+
+_OTHER_FORMAT = re.compile("|".join(map(re.escape, _OTHER_FORMATS)), re.IGNORECASE)
+"""The beginnings of files that are sometimes taken for CSV. With one line, they would seem to be a
+table without rows."""
+
+
+def detect_header(
+    first: bytes, format: TextFormat, start: int, path: str
+) -> tuple[TextFormat, int, int]:
+    """Return the format with the columns of the first row, and the byte and line after that row.
+
+    Raises:
+        InputEncodingError: CSV cannot be read in this encoding.
+        InputUnreadableError: the columns cannot be separated, or have no unique names.
+    """
+    rows = format.rows
+    ends = line_ends(format)
+    if ends.is_stateful or (rows.escape and not _is_findable_as_byte(rows.escape, format)):
+        raise InputEncodingError(
+            f"CSV{' with escape=' if rows.escape else ''} in {format.encoding} cannot be read; "
+            f"save {path!r} in UTF-8, for example with iconv"
+        )
+    format = _with_row_end(first[start:], format)
+    ends = line_ends(format)
+    line_sizes: list[int] = []
+
+    def pieces_from(position: int) -> Iterable[PieceAt]:
+        pieces = ((line, len(line)) for line in ends.lines(first[position:]))
+        if not (rows.escape and rows.quoted):
+            return pieces
+        return with_doubled_quotes(
+            pieces, format, [rows.separator] if rows.separator else _SPACED_SEPARATORS
+        )
+
+    def texts() -> Iterator[str]:
+        lines = Lines(path, format, start)
+        for line, size_bytes in pieces_from(start):
+            line_sizes.append(size_bytes)
+            yield from (f"{text}\n" for text in lines.decoded(line))
+
+    def sample_lines() -> list[str]:
+        """Return some lines, from the one that was read last on."""
+        return [
+            decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
+            for data, _ in islice(pieces_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
+        ]
+
+    remaining = texts()
+    line = next(islice(remaining, rows.skip, None), "")
+    separator = rows.separator
+    if line.startswith("sep=") and len(line.strip("\r\n")) == len("sep=;"):  # as written by Excel
+        separator, line = separator or line[4], next(remaining, "")
+    while line and not line.strip(_EMPTY_ROW):
+        line = next(remaining, "")
+    if not line and len(first) >= DETECTION_BYTES:
+        raise InputUnreadableError(
+            f"{path!r} begins with {len(line_sizes)} lines without a row; remove these lines"
+        )
+    if not line:
+        return format, start + sum(line_sizes), len(line_sizes)
+    if match := _OTHER_FORMAT.match(line):
+        description, advice = _OTHER_FORMATS[match[0].lower()]
+        raise InputUnreadableError(
+            f"{path!r} is not CSV but {description}: {shortened(line.strip())!r}. {advice}"
+        )
+    sample, title_lines = sample_lines(), 0
+    if rows.guesses_title:
+        with long_fields():
+            title = find_title(sample, separator, rows.quoted)
+        _warn_of_doubt(title, sample, path, len(line_sizes) - 1)
+        if title.lines:
+            line = next(islice(remaining, title.lines - 1, None))
+            sample, title_lines = sample_lines(), len(line_sizes) - 1
+    number = len(line_sizes) - 1
+    where = f"line {number + 1} of {path!r}"
+    if not separator:
+        with long_fields():
+            separator = detect_separator(sample, rows, path, number)
+    header = rows.header or rows.columns
+    if rows.named and not header:
+        separator = with_space(separator, line)
+        header = _read_header(
+            chain((line.lstrip(BYTE_ORDER_MARK),), remaining), separator, rows.quoted, where
+        )
+        columns = _column_names(header, where)
+        if start + sum(line_sizes) >= DETECTION_BYTES and not first.endswith(ends.mark):
+            raise InputUnreadableError(
+                f"the names of the columns in {where} do not end within the first "
+                f"{DETECTION_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
+            )
+    else:
+        columns = _numbered_repeats(rows.columns)
+        line_sizes.pop()  # the first row, which was only inspected
+    size_bytes, lines = sum(line_sizes), len(line_sizes)
+    if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
+        below = zip(count(lines), sample[lines - number :])
+        _check_no_title(columns[0], below, separator, where)
+    detected = msgspec.structs.replace(
+        rows,
+        separator=separator,
+        columns=columns,
+        skip=0,
+        guesses_title=False,
+        title_lines=title_lines,
+        header=() if header == columns else header,
+    )
+    return msgspec.structs.replace(format, rows=detected), start + size_bytes, lines
+
+
+def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -> None:
+    """Warn if two rows can name the columns. ``sample`` begins with line ``first`` of the file."""
+    if title.other_lines is None:
+        return
+    used, other = (
+        f"line {first + lines + 1} ({shortened(sample[lines].strip())!r})"
+        for lines in (title.lines, title.other_lines)
+    )
+    left_out = ", and the lines above it are left out as a title" if title.lines else ""
+    warn(
+        f"the names of the columns in {path!r} are taken from {used}{left_out}. To confirm that, "
+        f"pass Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
+        f"{other} has the names, pass skip_lines={first + title.other_lines}",
+        subject="title or names",
+    )
+
+
+def _is_findable_as_byte(sign: str, format: TextFormat) -> bool:
+    """Whether this ASCII character can be found in the text's bytes."""
+    return len(line_ends(format).mark) == 1 and has_unambiguous_line_end(
+        msgspec.structs.replace(format, line_end=sign)
+    )
+
+
+def _with_row_end(text: bytes, format: TextFormat) -> TextFormat:
+    """Detect rows that end with ``\\r``, although lines within a cell end with ``\\n``: so Excel
+    saves "CSV (Macintosh)"."""
+    line = text[: line_ends(format).first(text)].decode(format.encoding, "replace")
+    if format.line_end != "\n" or "\r" not in line[:-2] or not format.rows.quoted:
+        return format
+    unquoted = QUOTED_TO_END.sub("", text.decode(format.encoding, "replace"))
+    if "\n" in unquoted or "\r" not in unquoted:
+        return format
+    return msgspec.structs.replace(format, line_end="\r")
+
+
+def _check_no_title(
+    name: str, below: Iterator[tuple[int, str]], separator: str, where: str
+) -> None:
+    """Check that a row with one cell is no title: the rows ``below`` have one, too, and no unusual
+    sign separates columns in all of them.
+
+    Raises:
+        InputUnreadableError: it is a title, or there is such a sign.
+    """
+    lines = [
+        (number, _QUOTED.sub("", line))
+        for number, line in islice(below, LINES_BELOW_TITLE)
+        if line.strip(_EMPTY_ROW)
+    ]
+    for sign in SEPARATORS:
+        rows = [(number, line.count(sign)) for number, line in lines]
+        while rows and not rows[0][1]:  # more lines of the title
+            del rows[0]
+        alike = [signs for _, signs in rows if signs == rows[0][1]]
+        if len(alike) > 1 and len(alike) >= len(rows) - 1:  # the last can be a remark
+            number, signs = rows[0]
+            raise InputUnreadableError(
+                f"{where} names one column, {shortened(name)!r}, but the rows below have "
+                f"{signs + 1}, separated by {sign!r}. If this line is a title, and line "
+                f"{number + 1} names the columns, pass Csv(…, skip_lines={number}) or --skip-lines "
+                f"{number}; if there is only one column, pass separator={separator!r}"
+            )
+    for sign in _UNUSUAL_SEPARATORS:
+        signs = name.count(sign)
+        if signs and lines and all(line.count(sign) == signs for _, line in lines):
+            raise InputUnreadableError(
+                f"{where} names one column, {shortened(name)!r}. If {sign!r} separates columns, "
+                f"pass Csv(…, separator={sign!r}) or --separator {sign!r}; if there is only one "
+                f"column, pass separator={separator!r}"
+            )
+
+
+def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str) -> tuple[str, ...]:
+    """Return the cells of the first row, and take no more lines than it has."""
+    reader = csv_reader(chain(lines, (END_SENTINEL,)), separator, quoted=quoted)
+    try:
+        cells: list[str] = next(reader)
+    except csv.Error as error:
+        raise InputUnreadableError(f"{where} is not a valid row of CSV: {error}") from error
+    if reader.line_num > HEADER_LINES_MAX or cells[-1].endswith(END_SENTINEL):
+        raise InputUnreadableError(f"{where} has a quoted field without an end. {NO_QUOTES_ADVICE}")
+    if swallows_rows(cells, separator, 0):
+        raise InputUnreadableError(
+            f"{where} has a quoted name that seems to contain rows. {NO_QUOTES_ADVICE}; "
+            "if it is a name, pass skip_lines= and header=[…]"
+        )
+    return tuple(cells)
+
+
+def _column_names(header: Sequence[str], where: str) -> tuple[str, ...]:
+    """Return the names without spaces around them, unless only these distinguish two names."""
+    written = list(header)
+    while written and not written[-1]:
+        written.pop()
+    uses = Counter(name.strip() for name in written)
+    names = [name.strip() if uses[name.strip()] == 1 else name for name in written]
+    duplicates = [name for name, count in Counter(names).items() if count > 1]
+    if not names or duplicates:
+        problem = (
+            f"names {len(names)} columns, several of them {duplicates[0]!r}"
+            if names
+            else "is empty"
+        )
+        raise InputUnreadableError(
+            f"{where}, which should name the columns, {problem}; to name them yourself, pass "
+            "Csv(…, skip_lines=1, header=[…]); if this line is a title above the names, pass "
+            "skip_lines=1"
+        )
+    return tuple(names)
+
+
+def _numbered_repeats(names: Sequence[str]) -> tuple[str, ...]:
+    """Make the user's names unique: of equal ones, all but the last get a number, as in ``x.1``."""
+    uses_left, used = Counter(names), set(names)
+    unique = []
+    for name in names:
+        uses_left[name] -= 1
+        numbered = (f"{name}.{number}" for number in count(1))
+        unique.append(
+            next(candidate for candidate in numbered if candidate not in used)
+            if uses_left[name]
+            else name
+        )
+        used.add(unique[-1])
+    return tuple(unique)

@@ -1,0 +1,426 @@
+"""Reads rows of CSV with Python's ``csv`` module, numbered by the lines in which they begin.
+
+A row can continue over several lines if a quoted field contains line ends. So text is cut only at
+line ends where no such field is open (``quotes.py``), and the rows of the parts are those of
+the whole file. If there is a compiled part, it parses the plain rows (``batches.py``).
+
+This module is imported only if there is CSV to read.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from itertools import chain, pairwise, repeat
+from operator import add
+from typing import Any
+
+import msgspec
+
+from map_reduce.counters import STRAY_QUOTES, counter
+from map_reduce.errors import InputUnreadableError, shortened
+from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.csv.batches import create_parser, read_csv_batches
+from map_reduce.readers.csv.dialect import (
+    BYTE_ORDER_MARK,
+    END_SENTINEL,
+    NO_QUOTES_ADVICE,
+    csv_reader,
+    long_fields,
+)
+from map_reduce.readers.csv.header import HEADER_LINES_MAX, detect_header
+from map_reduce.readers.csv.quotes import (
+    QuotedFields,
+    has_separators,
+    swallows_rows,
+    with_doubled_quotes,
+)
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
+from map_reduce.readers.line_endings import LineEnds, quote_finder
+from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
+from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.windows_text import WINDOWS, guess_encoding
+from map_reduce.util.column_names import AnySpellingRow
+from map_reduce.util.user_warnings import warn
+
+ROW_LINES_MAX = 1 << 20
+
+
+ROW_BYTES_MAX = 64 << 20
+
+
+COLUMNS_IN_CODE_MAX = 200
+
+
+_END_OF_DOS = "\x1a"
+"""What Windows' copy command writes at the end of joined files."""
+
+
+_ESCAPED_QUOTE = csv.Error("quotes follow a backslash; pass Csv(…, escape='\\\\') or --escape '\\'")
+
+
+_TEXT_AFTER_QUOTE = csv.Error(
+    "text follows a quoted field; if quotes are text in this file, pass Csv(…, quotes=False) or "
+    "--no-quotes"
+)
+
+
+class CsvRows(RecordKind):
+    """CSV rows. If fields can be quoted, rows end at the line ends outside of such fields."""
+
+    follows_lines = False
+
+    def __init__(self, rows: Rows) -> None:
+        super().__init__(rows)
+        self.is_cut = not rows.escape  # escaped quotes are converted from the beginning on
+
+    def begin(
+        self, first: bytes, format: TextFormat, start: int, path: str
+    ) -> tuple[TextFormat, int, int]:
+        if format.rows.guesses_encoding and format.encoding != WINDOWS:
+            is_cut = len(first) >= DETECTION_BYTES
+            sample = first.rpartition(format.line_end.encode())[0] if is_cut else first
+            format = guess_encoding(b"" if start else sample, format)  # a mark is no guess
+        return detect_header(first, format, start, path)
+
+    def unwrapped(
+        self, lines: Lines, pieces: Iterable[PieceAt]
+    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        if not (self.rows.escape and self.rows.quoted):
+            return lines.format, pieces
+        rows = msgspec.structs.replace(self.rows, escape="")
+        doubled = with_doubled_quotes(lines.whole(pieces), lines.format, [rows.separator or ","])
+        return msgspec.structs.replace(lines.format, rows=rows), doubled
+
+    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+        return whole_rows(lines, pieces) if self.rows.quoted else super().whole(lines, pieces)
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[NumberedRecords]:
+        return CsvReader(lines).read(pieces, first_line)
+
+    def sign(self, format: TextFormat) -> LineEnds | None:
+        return quote_finder(format) if self.rows.quoted else None
+
+    def skip(
+        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
+    ) -> tuple[int, int]:
+        """Skip to the end of the row if the cut is inside one of its quoted fields."""
+        fields = QuotedFields(format)
+        is_open, size_bytes, skipped = fields.is_open_after(before), 0, 0
+        while is_open and (line := next(lines, None)):
+            is_open = fields.is_open_after([line], was_open=True)
+            size_bytes += len(line)
+            skipped += 1
+            if size_bytes > ROW_BYTES_MAX or skipped > ROW_LINES_MAX:
+                return sys.maxsize, skipped  # do not cut the rest: reading this row will fail
+        return size_bytes, skipped
+
+
+def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    """Yield the same bytes, cut at ends of rows.
+
+    Raises:
+        InputUnreadableError: a row is too long.
+    """
+    fields = QuotedFields(lines.format)
+    pending: list[bytes] = []
+    pending_bytes = cut = before = 0
+    is_open = False
+    for data, bytes_in in lines.whole(pieces):
+        # More text follows, so it has to be cut. The end of a text always ends a row.
+        if cut:
+            last = pending.pop()
+            yield b"".join((*pending, memoryview(last)[:cut])), before
+            pending, pending_bytes = [last[cut:]], len(last) - cut
+        if pending_bytes > ROW_BYTES_MAX:
+            raise InputUnreadableError(
+                f"{lines.path!r} has a quoted field without an end in {ROW_BYTES_MAX >> 20} MiB"
+            )
+        pending.append(data)
+        pending_bytes += len(data)
+        cut, is_open = fields.last_row_end(data, is_open)
+        before = bytes_in
+    if pending:
+        yield b"".join(pending), before
+
+
+class CsvReader:
+    """Parses lines to rows, as dicts by column names, or as lists."""
+
+    def __init__(self, lines: Lines) -> None:
+        rows = lines.format.rows
+        self._lines = lines
+        self._separator = rows.separator or ","
+        self._columns = tuple(map(sys.intern, rows.columns))  # as the keys in user code are
+        self._named = rows.named
+        self._reader = partial(csv_reader, separator=self._separator, quoted=rows.quoted)
+        self._names = [*rows.columns] if rows.named and len(rows.columns) > 1 else None
+        self._header = [*rows.header] if self._names and rows.header else None
+        self._has_warned = False
+        self._has_rows = False
+        self._to_dicts = _dict_builder(self._columns)
+
+    def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+        """Do what :meth:`RecordKind.read` does."""
+        batches = self._read(pieces, first_line)
+        if not self._lines.format.rows.any_spelling:
+            return batches
+        return (
+            (numbers, [AnySpellingRow(row) if type(row) is dict else row for row in rows], read)
+            for numbers, rows, read in batches
+        )
+
+    def _read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+        pending: list[Any] = []  # lines whose first row may be incomplete
+        first = parsed_lines = characters = bytes_in = 0
+        can_end = is_endless = False
+        parser = create_parser(
+            self._lines, self._columns, filter(None, (self._names, self._header))
+        )
+        batches = read_csv_batches(self._lines, pieces, first_line, parser, lambda: bool(pending))
+        for numbers, lines, bytes_in, is_parsed in batches:
+            if is_parsed:
+                self._has_rows = True
+                yield numbers, lines, bytes_in
+                continue
+            if not pending:
+                first = numbers[0]
+            pending += lines
+            if parsed_lines:  # a quoted field goes on, up to the next quote
+                characters += sum(map(len, lines))
+                can_end = can_end or any(type(line) is not str or '"' in line for line in lines)
+                is_endless = len(pending) > ROW_LINES_MAX or characters > ROW_BYTES_MAX
+                if not can_end and is_endless:
+                    break
+                if not (can_end and (len(pending) >= 2 * parsed_lines or is_endless)):
+                    continue  # so that a long row is not parsed again for each line
+            keys, values, used = self._parse(pending, first)
+            if values:
+                yield keys, values, bytes_in
+            pending, first = pending[used:], first + used
+            parsed_lines, characters, can_end = len(pending), sum(map(len, pending)), False
+            is_endless = parsed_lines > ROW_LINES_MAX or characters > ROW_BYTES_MAX
+            if is_endless:
+                break
+        if pending and can_end:
+            keys, values, used = self._parse(pending, first)
+            if values:
+                yield keys, values, bytes_in
+            pending, first = pending[used:], first + used
+        if pending:
+            bound = f" in {ROW_BYTES_MAX >> 20} MiB or {ROW_LINES_MAX} lines" if is_endless else ""
+            raise InputUnreadableError(
+                f"line {first + 1} of {self._lines.path} has a quoted field without "
+                f"an end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_ADVICE}; "
+                'if they are written as \\", pass '
+                "escape='\\\\' or --escape '\\'"
+            )
+
+    def note_rows(self) -> None:
+        """Note that other code has read valid rows of this text."""
+        self._has_rows = True
+
+    def _parse(self, lines: list[Any], first: int) -> tuple[Sequence[int], list[Any], int]:
+        """Parse the rows that end in these lines. Also returns how many lines they take."""
+        bad = {}
+        if self._lines.keep_bad:
+            bad = {at: line for at, line in enumerate(lines) if type(line) is Undecodable}
+        encoding = self._lines.format.encoding
+        texts = (
+            [readable_text(line, encoding).lstrip(BYTE_ORDER_MARK) for line in lines]
+            if bad
+            else lines
+        )
+        rows, ends = self._parse_rows(texts, first)
+        rows.pop()  # it contains the end mark
+        used = ends[-2] if len(ends) > 1 else 0
+        numbers: Sequence[int] = range(first, first + used)
+        if len(rows) < used:
+            numbers = [first, *(first + end for end in ends[:-2])]
+        if not bad and (plain := self._finish_regular(rows)) is not None:
+            return numbers, plain, used
+        keys: list[int] = []
+        values: list[Any] = []
+        for number, end, row in zip(numbers, ends, rows, strict=False):
+            start = number - first
+            damaged = [bad[at] for at in range(start, end) if at in bad] if bad else []
+            value = damaged[0] if damaged else self._finish_row(row, number, texts[start])
+            if value is not None:
+                keys.append(number)
+                values.append(value)
+        return keys, values, used
+
+    def _parse_rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
+        """All rows or errors in their place, and for each the number of lines to its end."""
+        has_faults = False
+        with long_fields():
+            reader = self._reader(chain(texts, (END_SENTINEL,)), strict=True)
+            try:
+                parsed = list(reader)
+                if len(parsed) == reader.line_num:  # each row is one line
+                    return parsed, range(1, len(parsed) + 1)
+            except csv.Error as error:
+                has_faults = "end of data" not in str(error)  # the last row continues
+        ended = map(add, texts, repeat("\n"))
+        reader = self._reader(chain(ended, (END_SENTINEL,)))
+        rows: list[Any] = []
+        ends: list[int] = []
+        with long_fields():
+            try:
+                for row in reader:
+                    rows.append(row)
+                    ends.append(reader.line_num)
+            except csv.Error:
+                rows, ends = self._row_by_row(texts)
+        if has_faults:
+            for at, (start, end) in enumerate(pairwise([0, *ends[:-1]])):
+                if type(rows[at]) is list:
+                    rows[at] = self._quote_error("\n".join(texts[start:end])) or rows[at]
+        self._check_quotes(rows[:-1], ends, first)
+        return rows, ends
+
+    def _row_by_row(self, texts: list[str]) -> tuple[list[Any], list[int]]:
+        """Parse each row on its own. After an error the csv module forgets an open quoted field,
+        and would disagree with the cuts about where the next row begins."""
+        fields = QuotedFields(self._lines.format)
+        rows: list[Any] = []
+        ends = [0]
+        is_open = False
+        for end, text in enumerate(texts, 1):
+            is_open = self._lines.format.rows.quoted and fields.is_open_after_text([text], is_open)
+            if not is_open:
+                try:
+                    rows.append(next(self._reader(["\n".join(texts[ends[-1] : end])])))
+                except csv.Error as error:
+                    rows.append(error)
+                ends.append(end)
+        return [*rows, [END_SENTINEL]], [*ends[1:], len(texts) + 1]
+
+    def _check_quotes(self, rows: list[Any], ends: Sequence[int], first: int) -> None:
+        """Warn of the first row that seems to contain other rows between stray quotes."""
+        if self._has_warned or self._lines.is_sample:
+            return
+        separator, columns = self._separator, len(self._columns)
+        if columns != 1 and set(map(type, rows)) == {list}:  # check all rows at once, for speed
+            cells = [cell for row in rows for cell in row if "\n" in cell]
+            if not has_separators("\0".join(cells), separator):
+                return
+        for row, start, end in zip(rows, chain((0,), ends), ends, strict=False):
+            if end - start > 1 and (
+                row is _TEXT_AFTER_QUOTE
+                or (type(row) is list and swallows_rows(row, separator, columns))
+            ):
+                self._has_warned = True
+                _warn_of_stray_quotes(self._lines.path, first + start, first + end - 1)
+                return
+
+    def _quote_error(self, text: str) -> csv.Error | None:
+        """What is wrong with the quotes in a row, which the csv module would remove."""
+        delimiter = re.escape(self._separator[0])
+        for variant in (text, re.sub(rf'" +(?={delimiter}|$)', '"', text)):
+            with long_fields(), suppress(csv.Error):
+                list(self._reader([variant], strict=True))
+                return None
+        return _ESCAPED_QUOTE if '\\"' in text else _TEXT_AFTER_QUOTE
+
+    def _finish_regular(self, rows: list[Any]) -> list[Any] | None:
+        """Finish all rows, if each has all columns and none is empty."""
+        try:
+            width = len(self._columns) or max(map(len, rows), default=0)
+            if (
+                self._names in rows
+                or (self._header and self._header in rows)
+                or [""] * width in rows
+                or not (self._named or set(map(len, rows)) <= {width})
+            ):
+                return None
+            finished = self._finish(rows)
+            self._has_rows = self._has_rows or bool(rows)
+            return finished
+        except (TypeError, ValueError):  # there are errors, or rows with another number of columns
+            return None
+
+    def _finish(self, rows: list[list[str]]) -> list[Any]:
+        """Make dicts if columns are named. Raises ValueError for a wrong number of columns."""
+        return self._to_dicts(rows) if self._named else rows
+
+    def _finish_row(self, row: Any, number: int, text: str) -> Any:
+        """Finish one row. Returns None for an empty one, which can have separators."""
+        if isinstance(row, csv.Error):
+            return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
+        width = len(self._columns)
+        is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
+        if (
+            not (any(row) or is_empty_cell)
+            or row in (self._names, self._header)
+            or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
+        ):
+            return None
+        if width and (any(row[width:]) or len(row) == 1 < width):
+            reason = (
+                f"has a different number of columns than the {width} that have names "
+                f"({shortened(', '.join(self._columns))}). {self._advice(row, number)}"
+            )
+            return bad_record(self._lines, number, text, reason)
+        self._has_rows = True
+        return self._finish([(row + [""] * width)[: width or None]])[0]
+
+    def _advice(self, row: list[str], number: int) -> str:
+        """What to do about a row with a wrong number of columns."""
+        if swallows_rows(row, self._separator, len(self._columns)):
+            return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
+        if self._has_rows or number > HEADER_LINES_MAX:
+            cause = f"A column that contains {self._separator!r} needs quotes"
+            advice = (
+                f"{'It may be a remark' if len(row) == 1 else cause}: correct the file, or leave "
+                'such lines out with Options(on_bad_record="skip:10") or --on-bad-record skip:10'
+            )
+            if len(row) == 1 or number > HEADER_LINES_MAX:
+                return advice
+            return f"{advice}. If the table begins here, pass Csv(…, skip_lines={number})"
+        if self._lines.format.rows.has_given_names:
+            return (
+                f"It has {len(row)}. header= and --header name the columns of the input, not of "
+                "the results: leave that out if the file has a row of names, or else name all "
+                f"columns. If {self._separator!r} is not the separator, pass the right one"
+            )
+        if len(row) == len(self._columns) + 1:
+            names = shortened(repr(["row", *self._columns]), 100)
+            arguments = f"header={names}, skip_lines={number}"
+            first = f"If its first column has no name, pass Csv(…, {arguments}). "
+        else:
+            first = ""
+        return (
+            f"{first}If this line names the columns, below a title, pass Csv(…, "
+            f"skip_lines={number}) or --skip-lines {number}. If {self._separator!r} is not the "
+            "separator, pass the right one"
+        )
+
+
+def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
+    counter(STRAY_QUOTES).add()
+    warn(
+        f"rows of CSV may be lost: stray quotes make one row of lines {first_line + 1} to "
+        f"{last_line + 1} of {path}, which look like rows of their own. {NO_QUOTES_ADVICE}",
+        subject="stray quotes",
+    )
+
+
+@lru_cache(maxsize=16)
+def _dict_builder(columns: tuple[str, ...]) -> Callable[[list[list[str]]], list[dict[str, str]]]:
+    """A function that turns rows into dicts. Generated code is fastest in Python, but slow to
+    compile for very many columns. It contains no text from the file."""
+    if not 0 < len(columns) <= COLUMNS_IN_CODE_MAX:
+        return lambda rows: [dict(zip(columns, row, strict=True)) for row in rows]
+    names = [f"name_{at}" for at in range(len(columns))]
+    cells = [f"cell_{at}" for at in range(len(columns))]
+    items = ", ".join(f"{name}: {cell}" for name, cell in zip(names, cells, strict=True))
+    source = f"lambda rows: [{{{items}}} for ({', '.join(cells)},) in rows]"
+    make: Any = eval(f"lambda {', '.join(names)}: {source}", {})
+    return make(*columns)  # type: ignore[no-any-return]

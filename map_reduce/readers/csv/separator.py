@@ -1,0 +1,197 @@
+"""Detects the separator of CSV from a sample of its first rows.
+
+The sample is parsed with each usual separator. The right one gives rows with as many cells as there
+are columns. If several do, the most frequent one in the first line is taken, with a warning.
+If that decides nothing either, the user has to choose.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import NamedTuple
+
+from map_reduce.errors import InputUnreadableError, shortened
+from map_reduce.messages.splits import Rows
+from map_reduce.readers.csv.dialect import csv_reader
+from map_reduce.util.user_warnings import warn
+
+SEPARATORS = ",;\t|"
+
+
+SAMPLE_ROWS = 200
+
+
+FIT_SHARE_MIN = 0.9
+"""A separator stays a candidate if it fits this well, compared with the best one. So a few damaged
+rows decide nothing."""
+
+
+QUOTED_TO_END = re.compile(r'"[^"]*(?:"|\Z)')
+
+
+_DECIMAL_COMMA = re.compile(r"\W{0,3}\d[\d. ]*,\d+\W{0,3}")
+
+
+def with_space(separator: str, header: str) -> str:
+    """Add a space to the separator if one follows it everywhere in the header's line."""
+    _, *others = QUOTED_TO_END.sub("", header).split(separator)
+    return f"{separator} " if others and all(name[:1] == " " for name in others) else separator
+
+
+class _Candidate(NamedTuple):
+    """The sample as one separator divides it."""
+
+    sign: str
+    first_row: list[str]
+    columns: int
+    fit: float
+    """The share of rows with a cell for each column. Shorter rows count half."""
+
+    is_readable: bool = False
+    """Whether it divides nearly all rows without too many cells, and some rows completely."""
+
+    cuts_text: bool = False
+    """Whether it stands within brackets or quotes in the first line."""
+
+    has_decimal_commas: bool = False
+    """Whether the rows have commas, and all of them are within cells such as ``1,5``."""
+
+    @property
+    def is_punctuation(self) -> bool:
+        """Whether it is a comma with a space after it everywhere in the first row."""
+        return self.sign == "," and all(cell[:1] == " " for cell in self.first_row[1:])
+
+
+def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) -> str:
+    """Return the separator of the lines in ``sample``, which begin with line ``number`` of a file.
+
+    Raises:
+        InputUnreadableError: several separators fit, and the first line does not decide.
+    """
+    tried = {sign: _try_separator(sign, sample, rows) for sign in SEPARATORS}
+    best, rival = _best_fitting([*tried.values()])
+    usual = tried.get(_most_frequent(sample[0]))
+    if rival is None:
+        if usual is None or usual is best or not _may_have_uneven_rows(usual, best):
+            return best.sign
+        rival = usual
+    other = rival if usual is best else best
+    problem = (
+        f"the columns from line {number + 1} of {path!r} on may be separated by {best.sign!r} or "
+        f"{rival.sign!r}: {shortened(sample[0].strip())!r}"
+    )
+    advice = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
+    if (
+        usual is None
+        or usual not in (best, rival)
+        or (len(usual.first_row) == 1 and (len(rows.columns) > 1 or other.fit >= FIT_SHARE_MIN))
+        or (other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows))
+    ):
+        raise InputUnreadableError(f"{problem}; pass the right one, {advice}")
+    warn(
+        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass one, {advice}",
+        subject="two separators",
+    )
+    return usual.sign
+
+
+def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:
+    """Return the separator that fits the rows best, and another one if it is as likely."""
+    candidates = [
+        candidate
+        for candidate in tried
+        if candidate.columns > 1 and (candidate.fit or len(candidate.first_row) > 1)
+    ]
+    if not any(len(candidate.first_row) > 1 for candidate in tried):
+        # The table has one column, or its first row is shorter than the others.
+        others = (
+            candidate
+            for candidate in candidates
+            if candidate.fit > FIT_SHARE_MIN / 2 and candidate.sign != ","
+        )
+        return tried[SEPARATORS.index(",")], next(others, None)
+    if not candidates:
+        candidates = [candidate for candidate in tried if len(candidate.first_row) > 1]
+    best_fit = max(candidate.fit for candidate in candidates)
+    candidates = [
+        candidate for candidate in candidates if candidate.fit >= best_fit * FIT_SHARE_MIN
+    ]
+    candidates = [candidate for candidate in candidates if not candidate.cuts_text] or candidates
+    best, *rivals = sorted(
+        candidates, key=lambda candidate: (-len(candidate.first_row), candidate.is_punctuation)
+    )
+    for rival in rivals:
+        # Commas are common within cells, so their greater number proves nothing.
+        has_more = len(best.first_row) > len(rival.first_row)
+        is_weak = rival.is_punctuation or len(rival.first_row) == 1
+        if not (is_weak or (has_more and (best.sign != "," or not best.fit))):
+            return best, rival
+    return best, None
+
+
+def _most_frequent(line: str) -> str:
+    """Return the most frequent separator outside quotes: a comma if there is none, "" for a tie."""
+    unquoted = QUOTED_TO_END.sub("", line)
+    counts = Counter({sign: unquoted.count(sign) for sign in SEPARATORS})
+    [(sign, most), (_, second)] = counts.most_common(2)
+    return "" if most and most == second else sign
+
+
+def _may_have_uneven_rows(usual: _Candidate, best: _Candidate) -> bool:
+    """Whether ``usual`` may be right although ``best`` fits better, because rows differ in length.
+
+    A tab that fits better is believed: cells seldom contain one.
+    """
+    is_text = usual.cuts_text or usual.is_punctuation or best.has_decimal_commas
+    return usual.is_readable and not is_text and best.sign != "\t"
+
+
+def _has_header(rows: Rows) -> bool:
+    return rows.named and not rows.columns
+
+
+def _breaks_cells(sign: str, line: str) -> bool:
+    """Return whether ``sign``, as the separator, would cut through brackets or quotes."""
+    escaped = re.escape(sign)
+    quoted_cell = rf'(?:^|(?<={escaped})) ?"(?:[^"]|"")*(?:"(?={escaped}|$)|\Z)'
+    return any(
+        cell.count("(") != cell.count(")")
+        or cell.count("[") != cell.count("]")
+        or cell.count('"') % 2
+        for cell in re.sub(quoted_cell, "", line).split(sign)
+    )
+
+
+def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
+    has_header = _has_header(rows)
+    spaced = with_space(sign, sample[0]) if has_header and '"' in sample[0] else sign
+    table: list[list[str]] = []
+    with suppress(csv.Error):  # the job reports the damaged row; those before it are the sample
+        for row in islice(csv_reader(sample, spaced, quoted=rows.quoted), SAMPLE_ROWS):
+            if any(row):
+                table.append(row)
+    if not table:
+        return _Candidate(sign, sample[0].split(sign), sample[0].count(sign) + 1, 0.0)
+    if has_header:
+        columns, data = len(table[0]), table[1:]
+    else:
+        columns, data = len(rows.columns) or Counter(map(len, table)).most_common(1)[0][0], table
+    complete = sum(len(row) >= columns and not any(row[columns:]) for row in data)
+    short = sum(1 < len(row) < columns for row in data)
+    divided = sum(len(row) > 1 for row in data)
+    readable = complete + short if rows.named else divided
+    with_commas = [cell for row in data for cell in row if "," in cell]
+    return _Candidate(
+        sign,
+        table[0],
+        columns,
+        fit=(complete + short / 2) / max(1, len(data)),
+        is_readable=complete > 0 and readable >= len(data) * FIT_SHARE_MIN,
+        cuts_text=_breaks_cells(sign, sample[0]),
+        has_decimal_commas=bool(with_commas) and all(map(_DECIMAL_COMMA.fullmatch, with_commas)),
+    )

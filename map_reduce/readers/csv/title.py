@@ -1,0 +1,250 @@
+"""Finds the row of names in CSV that begins with a title or with comments.
+
+The first row names the columns, unless all of this holds:
+
+- A later row can name them: it has words that do not occur again in their columns.
+- The rows above it do not form a table of their own. So data is not taken for a title.
+- Each of these rows is too short to name the columns. Or it is a remark that is set off from a
+  table with names above figures.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import groupby, islice
+from typing import NamedTuple
+
+from map_reduce.readers.csv.dialect import csv_reader
+from map_reduce.readers.csv.separator import FIT_SHARE_MIN, SEPARATORS
+from map_reduce.util.written_numbers import UNKNOWN_VALUE
+
+TITLE_ROWS_MAX = 100
+
+ROWS_COMPARED = 20
+
+HEADING_LINES_MAX = 3
+"""More lines of plain text in a row can be a table of one column."""
+
+_FIGURE = re.compile(r"(?!(19|20)\d\d$)\W{0,3}\d[-+\d.,:/'\sTZeE]*\W{0,2}")
+"""A number, date or time. A year is none, because it can name a column."""
+
+_YEAR = re.compile(r"\b(19|20)\d\d\b")
+
+_LABEL = re.compile(r"[^\W\d][^:=]*(:$|: |=)")
+
+
+class Title(NamedTuple):
+    """The number of lines above the names, and another number if that is possible too."""
+
+    lines: int = 0
+    other_lines: int | None = None
+
+
+class _Row(NamedTuple):
+    """A row that is not empty. ``cells`` lacks the empty ones at its end; ``width`` counts them."""
+
+    line: int
+    cells: list[str]
+    width: int
+    follows_gap: bool
+
+    @property
+    def is_comment(self) -> bool:
+        return self.cells[0].startswith(("#", "//"))
+
+    @property
+    def is_prose(self) -> bool:
+        """Whether a space follows each separator, as in a sentence."""
+        return len(self.cells) > 1 and all(cell.startswith(" ") for cell in self.cells[1:])
+
+    @property
+    def is_phrase(self) -> bool:
+        return " " in self.cells[0].strip()
+
+    @property
+    def is_label(self) -> bool:
+        """Whether it is like ``Date: today``."""
+        return _LABEL.match(self.cells[0]) is not None
+
+    @property
+    def is_marked(self) -> bool:
+        return self.is_comment or self.is_label
+
+    @property
+    def has_year(self) -> bool:
+        return any(map(_YEAR.search, self.cells))
+
+    @property
+    def has_figure(self) -> bool:
+        return any(_FIGURE.fullmatch(cell.strip()) for cell in self.cells)
+
+
+def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
+    """Return how many of these lines stand above the names. ``separator`` is "" if unknown."""
+    tables = [_parse(sample, sign, quoted) for sign in ([separator] if separator else SEPARATORS)]
+    # If a separator divides the lines alike, it is the one, and no other can make a title.
+    if regular := [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]:
+        return min(map(_find_names, regular), key=lambda title: title.lines)
+    titles = [title for title in map(_find_names, tables) if title.lines]
+    return min(titles, key=lambda title: title.lines, default=Title())
+
+
+def may_be_data(above: Sequence[list[str]], names: list[str], is_apart: bool) -> bool:
+    """Whether the supposed title and names of a sheet can be the beginning of one table.
+
+    The lists have the filled cells of a row each. ``is_apart`` says that an empty row precedes the
+    names.
+    """
+    *title, last = (_Row(0, cells, len(cells), False) for cells in (*above, names))
+    wide = [row for row in title if len(row.cells) > 1]
+    has_names = any(not (row.is_marked or row.has_figure) for row in wide)
+    return (has_names and last.has_figure) or _has_table(wide, last, is_apart)
+
+
+def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
+    reader = csv_reader(sample, separator, quoted=quoted)
+    rows: list[_Row] = []
+    line, follows_gap = 0, False
+    with suppress(csv.Error):  # the job reports the damaged row; those before it are the sample
+        for cells in islice(reader, TITLE_ROWS_MAX + ROWS_COMPARED):
+            width = len(cells)
+            while cells and not cells[-1].strip():
+                cells.pop()
+            if cells:
+                rows.append(_Row(line, cells, width, follows_gap))
+            line, follows_gap = reader.line_num, not cells
+    return rows
+
+
+def _most(answers: Iterable[bool]) -> bool:
+    listed = [*answers]
+    return 2 * sum(listed) > len(listed)
+
+
+def _is_regular(rows: list[_Row]) -> bool:
+    """Whether the rows are as wide as the first one. Most are enough, unless the first is a remark
+    or another one looks like names between other separators."""
+    if not rows or rows[0].width < 2:
+        return False
+    is_remark = rows[0].is_comment or (rows[0].is_prose and not rows[-1].is_prose)
+    has_other_names = any(row.width == 1 and re.search("[;\t|]", row.cells[0]) for row in rows)
+    return (all if is_remark or has_other_names else _most)(
+        row.width == rows[0].width for row in rows
+    )
+
+
+def _find_names(rows: list[_Row]) -> Title:
+    title = Title()
+    for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
+        above, below = rows[:index], rows[index + 1 : index + 1 + ROWS_COMPARED]
+        is_apart = names.follows_gap and not all(row.follows_gap for row in below)
+        if not _can_name(names, below) or _has_table(above, names, is_apart):
+            continue
+        found = _judge(above, names, below, is_apart)
+        if found.lines:
+            title = found
+        elif found.other_lines:
+            return Title(title.lines, found.other_lines)
+        if not (names.is_comment or names.is_prose) or below[0].is_prose:
+            break  # only a remark can be one more line of the title
+    return title
+
+
+def _can_name(names: _Row, below: list[_Row]) -> bool:
+    cells = [cell.strip() for cell in names.cells]
+    if len(cells) < 2 or not below or not all(cells[1:]) or below[0].is_comment or names.has_figure:
+        return False
+    fitting = [row.width > 1 and len(row.cells) <= len(cells) for row in below]
+    is_complete = any(row.width >= len(cells) for row in below)
+    return is_complete and fitting[0] and sum(fitting) >= FIT_SHARE_MIN * (len(below) - 1)
+
+
+def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
+    """Whether some of the rows above the names can be a table, such as one that gained a column."""
+    for cells, group in groupby(above, key=lambda row: len(row.cells)):
+        run = [*group]
+        may_be_prose = len(run) <= HEADING_LINES_MAX and not names.is_prose
+        remarks = [row.is_marked or (row.is_prose and may_be_prose) for row in run]
+        if cells == 1 or remarks[0]:  # below a row of names, a row such as "#tag,5" is data
+            run = [row for row, is_remark in zip(run, remarks, strict=True) if not is_remark]
+        words = [row.cells[0] for row in run if not row.is_phrase]
+        if cells > 1:
+            is_table = len(run) > 1 and not (is_apart and _are_settings(run, names))
+        elif is_apart:
+            is_table = len(words) > HEADING_LINES_MAX
+        else:
+            is_table = len({*words}) > 1 or len(run) > HEADING_LINES_MAX
+        if is_table:
+            return True
+    return False
+
+
+def _are_settings(rows: list[_Row], names: _Row) -> bool:
+    """Whether rows are pairs such as ``Account,123`` and ``Currency,EUR``. Unlike the cells of a
+    column, their values are of different kinds."""
+    figures = sum(row.has_figure for row in rows)
+    is_mixed = rows[0].has_figure or 0 < 2 * figures <= len(rows)
+    return len(rows[0].cells) == 2 and is_mixed and rows[0].cells[0] != names.cells[0]
+
+
+def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
+    """Return the title if the rows above ``names`` are one, and whether that is in doubt."""
+    stands_out = _stands_out(names, below)
+    rivals = [
+        row
+        for row in above
+        if len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below)
+    ]
+    unmarked = [row for row in above if not row.is_marked]
+    is_heading = all(len(row.cells) == 1 or (is_apart and row.is_prose) for row in unmarked)
+    is_clear = not unmarked or (is_apart and is_heading)
+    if is_clear and not rivals and names.cells[0].strip():
+        return Title(names.line)
+    if _is_repeated(names, below):
+        return Title()
+    for row in above:
+        is_prose = row.is_prose and not names.is_prose
+        if row in rivals:  # it can name the columns as well
+            is_remark = is_prose or (is_apart and (row.cells[0][-1:] == ":" or row.has_figure))
+            is_set_off = is_apart or row.is_comment or row.has_year
+            if not (is_remark and is_set_off and stands_out):
+                is_doubtful = (is_remark or row.is_comment) and (is_apart or stands_out)
+                return Title(0, names.line if is_doubtful else None)
+        elif row in unmarked and not is_prose:
+            if len(row.cells) == 1:  # it can name the only column, whose cells have commas
+                is_title = stands_out or is_apart or (row.is_phrase and not names.is_prose)
+            else:  # it can be a row of names that lacks some
+                is_set_off = is_apart or row.has_year or row.has_figure or not all(row.cells)
+                is_title = is_set_off and (stands_out or (is_apart and names.cells[0] != ""))
+            if not is_title:
+                return Title()
+    is_short = len(unmarked) == 1 and len(above) <= HEADING_LINES_MAX
+    is_sure = not rivals and (
+        is_clear or (is_heading and is_short and stands_out and not names.is_prose)
+    )
+    return Title(names.line, None if is_sure else 0)
+
+
+def _stands_out(names: _Row, below: list[_Row]) -> bool:
+    """Whether the row has a word above a column of figures, other than one for a missing value."""
+    for index, name in enumerate(names.cells):
+        cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
+        is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))
+        if is_word and _most(
+            bool(_FIGURE.fullmatch(cell) or _YEAR.fullmatch(cell)) for cell in cells if cell
+        ):
+            return True
+    return False
+
+
+def _is_repeated(names: _Row, below: list[_Row]) -> bool:
+    """Whether a name is also a value in its column. Rows that repeat all names are no data."""
+    return any(
+        name == cell != ""
+        for row in below
+        if row.cells != names.cells
+        for name, cell in zip(names.cells, row.cells, strict=False)
+    )

@@ -1,0 +1,241 @@
+"""Reads the rows of a sheet as records.
+
+A workbook is first converted to a text with a line for each row, which is then cut, sent and
+cached like any other. A line is a JSON array of cells, or empty if its row is left out.
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.errors import InputUnreadableError
+from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.csv.title import may_be_data
+from map_reduce.readers.excel.workbooks import Sheet
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
+from map_reduce.util.column_names import AnySpellingRow
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from map_reduce.readers.excel.workbook_cells import NumberedRow
+
+SAMPLE_ROWS = 200
+"""How many rows with cells show where the table is."""
+
+PIECE_BYTES = 1 << 16
+
+LINES_RATIO_MAX = 1000
+"""How many times longer than the workbook its lines can be. Many cells can refer to one long text,
+and a line has a place for each empty cell."""
+
+ALWAYS_WRITTEN_BYTES = 128 << 20
+"""Up to this length, any ratio is accepted."""
+
+_TIME_TYPES: dict[str, Callable[[Any], Any]] = {
+    "date": datetime.date.fromisoformat,
+    "time": datetime.time.fromisoformat,
+    "datetime": datetime.datetime.fromisoformat,
+    "timedelta": lambda seconds: datetime.timedelta(seconds=seconds),
+}
+
+
+class SheetRows(RecordKind):
+    """The lines that were made from the rows of a sheet."""
+
+    unit = "row"
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[NumberedRecords]:
+        decode = json.JSONDecoder(object_hook=_decode_time).decode
+        row_type = AnySpellingRow if self.rows.any_spelling else dict
+        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+            rows = {
+                number: row_type(zip(self.rows.columns, decode(text), strict=True))
+                for number, text in zip(numbers, texts, strict=True)
+                if text
+            }
+            if rows:
+                yield [*rows], [*rows.values()], bytes_in
+
+
+class Workbook(RecordKind):
+    """The rows of one sheet of a workbook."""
+
+    unit = "row"
+    is_text = False
+    is_cut = False
+    is_packed = True
+
+    def unwrapped(
+        self, lines: Lines, pieces: Iterable[PieceAt]
+    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        all_pieces = [*pieces]
+        data = b"".join(piece for piece, _ in all_pieces)
+        if not data:
+            return TextFormat(rows=Rows("sheet")), ()
+        sheet = Sheet(data, lines.path, self.rows.part)
+        text = _SheetText(sheet, self.rows, lines.path, all_pieces[-1][1])
+        columns = tuple(text.columns.values())
+        rows = Rows("sheet", columns=columns, any_spelling=self.rows.any_spelling)
+        return TextFormat(rows=rows), text
+
+
+class _SheetText(ConvertedText):
+    """The lines of a sheet.
+
+    Attributes:
+        columns: the names of the columns, by their positions.
+    """
+
+    def __init__(self, sheet: Sheet, wanted: Rows, path: str, size_bytes: int) -> None:
+        super().__init__()
+        self._size_bytes = size_bytes
+        self._sheet = sheet
+        self._where = f"the sheet {sheet.name!r} in {path!r}"
+        self._has_given_names = bool(wanted.columns)
+        self._has_warned = False
+        filled = (
+            (number, row)
+            for number, row in sheet.rows()
+            if number >= wanted.skip and any(map(_is_filled, row.values()))
+        )
+        sample = [*islice(filled, SAMPLE_ROWS)]
+        if sheet.others and not wanted.part:
+            others = ", ".join(map(repr, sheet.others))
+            self.findings.append(f"the sheet {sheet.name!r}, not {others} (sheet=)")
+        self._names: dict[int, Any] = {}
+        self.columns: dict[int, str] = {}
+        if sample and wanted.columns:
+            first_column = min(min(_filled_columns(row)) for _, row in sample)
+            self.columns = dict(enumerate(wanted.columns, first_column))
+        elif sample:
+            titles = _count_title_rows(sample) if wanted.skip < 0 else 0
+            if titles:
+                _check_title(sample[: titles + 1], self._where)
+            (number, self._names), *sample = sample[titles:]
+            where = f"row {number + 1} of {self._where}"
+            self.columns = _name_columns(self._names, sample, where)
+            if titles:
+                self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
+        self._rows = chain(sample, filled)
+
+    def __iter__(self) -> Iterator[PieceAt]:
+        encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
+        bytes_max = max(ALWAYS_WRITTEN_BYTES, LINES_RATIO_MAX * self._size_bytes)
+        piece = bytearray()
+        written = total_bytes = 0
+        for number, row in self._rows:
+            if row == self._names:
+                continue
+            if not (self._has_given_names or row.keys() <= self.columns.keys()):
+                self._warn_of_other_columns(number, row)
+            line = encode([*map(row.get, self.columns)])
+            piece += b"\n" * (number - written) + f"{line}\n".encode()
+            written = number + 1
+            total_bytes += len(line)
+            if total_bytes > bytes_max:
+                raise self._sheet.parts.too_large(f"its rows take more than {bytes_max:,} bytes")
+            if len(piece) >= PIECE_BYTES:
+                yield bytes(piece), self._size_bytes
+                piece.clear()
+        if piece:
+            yield bytes(piece), self._size_bytes
+
+    def _warn_of_other_columns(self, number: int, row: dict[int, Any]) -> None:
+        if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):
+            self._has_warned = True
+            warn(
+                f"cells of {self._where} are left out, such as {_letter(min(others))}{number + 1}: "
+                f"their column has no name, and is empty in the first {SAMPLE_ROWS} rows. To read "
+                "them, name the column in the sheet, or pass Excel(…, header=[…], skip_lines=…)",
+                subject="cells beside the table",
+            )
+
+
+def _is_filled(cell: Any) -> bool:
+    return bool(cell.strip()) if isinstance(cell, str) else cell is not None
+
+
+def _filled_columns(row: dict[int, Any]) -> set[int]:
+    return {at for at, cell in row.items() if _is_filled(cell)}
+
+
+def _letter(column: int) -> str:
+    from openpyxl.utils import get_column_letter
+
+    return str(get_column_letter(column + 1))
+
+
+def _count_title_rows(sample: list[NumberedRow]) -> int:
+    """Return how many of these rows stand above the names.
+
+    The names cover most columns of the table, and are text. A title fills few of them, or an empty
+    row sets it apart from a full row of text. Names of groups have gaps, and stand directly
+    above such a row, which has figures below it.
+    """
+    filled = [_filled_columns(row) for _, row in sample]
+    wide = [columns for columns in filled if len(columns) > 1]
+    if len(wide) < 2:  # one column, perhaps with a remark beside it
+        return 0
+    uses = Counter(chain.from_iterable(wide))
+    table = {at for at, count in uses.items() if 2 * count >= max(uses.values())}
+    without_index = set(sorted(table)[1:])  # pandas gives its index no name
+    are_wide = [2 * len(used & table) > len(table) or used == without_index for used in filled]
+    index = are_wide.index(True) if any(are_wide) else 0
+    for later in range(index, len(sample)):
+        number, row = sample[later]
+        if filled[later] >= table:
+            is_apart = later > index and number > sample[later - 1][0] + 1
+            below = [*sample[later + 1][1].values()] if later + 1 < len(sample) else []
+            is_above_figures = any(isinstance(cell, int | float | datetime.date) for cell in below)
+            is_below_groups = (
+                later == index + 1 and is_above_figures and min(table) in filled[index]
+            )
+            if (is_apart or is_below_groups) and all(isinstance(row[at], str) for at in table):
+                return later
+            break
+    return index if any(isinstance(cell, str) for cell in sample[index][1].values()) else 0
+
+
+def _check_title(rows: list[NumberedRow], where: str) -> None:
+    """Refuse to leave out the rows above the last of these if they can be data."""
+    *above, names = ([str(cell) for cell in row.values() if _is_filled(cell)] for _, row in rows)
+    first, last = rows[0][0], rows[-1][0]
+    if may_be_data(above, names, is_apart=last > rows[-2][0] + 1):
+        raise InputUnreadableError(
+            f"row {first + 1} or row {last + 1} of {where} can name the columns. Pass "
+            f"Excel(…, skip_lines={first}) for the first, or skip_lines={last} for the second"
+        )
+
+
+def _name_columns(names: dict[int, Any], below: list[NumberedRow], where: str) -> dict[int, str]:
+    """Return the names by the positions of their columns. One without a name gets its letter."""
+    named = _filled_columns(names)
+    columns = {
+        at: str(names[at]).strip() if at in named else _letter(at)
+        for at in sorted(named.union(*(_filled_columns(row) for _, row in below)))
+    }
+    name, count = Counter(columns.values()).most_common(1)[0]
+    if count > 1:
+        raise InputUnreadableError(
+            f"{where} names several columns {name!r}; to name them yourself, pass "
+            "Excel(…, header=[…]) with skip_lines= for all rows above the data"
+        )
+    return columns
+
+
+def _encode_time(value: Any) -> dict[str, Any]:
+    is_duration = isinstance(value, datetime.timedelta)
+    return {type(value).__name__: value.total_seconds() if is_duration else value.isoformat()}
+
+
+def _decode_time(tagged: dict[str, Any]) -> Any:
+    ((name, value),) = tagged.items()
+    return _TIME_TYPES[name](value)

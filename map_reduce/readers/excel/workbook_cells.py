@@ -1,0 +1,207 @@
+"""Turns the XML of a workbook's sheets into values, with openpyxl's rules for dates and formulas.
+
+The reader of openpyxl is not used. It has no bound on memory, and it deletes ``x005F_`` from shared
+strings, after which an escape cannot be told from text that looks like one.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
+
+from openpyxl.formula.translate import Translator
+from openpyxl.styles import numbers
+from openpyxl.utils import column_index_from_string
+from openpyxl.utils.datetime import MAC_EPOCH, WINDOWS_EPOCH, from_excel, from_ISO8601
+
+from map_reduce.readers.excel.workbook_parts import TEXT_BYTES_MAX, WorkbookParts
+
+ROWS_MAX = 1 << 22
+"""Four times as many as Excel has, because some programs write more."""
+
+COLUMNS_MAX = 18_278
+"""The column ZZZ."""
+
+SHARED_STRINGS_BYTES_MAX = 1 << 30
+
+_FORMULA_CHARACTERS_MAX = 8192
+"""As in Excel."""
+
+_EXACT_INT_MAX = 1 << 53
+
+_ESCAPE = re.compile(
+    r"_x([Dd][89ABab][0-9A-Fa-f]{2})__x([Dd][C-Fc-f][0-9A-Fa-f]{2})_"  # a surrogate pair
+    r"|_x(?![Dd][89A-Fa-f])([0-9A-Fa-f]{4})_"
+)
+
+NumberedRow = tuple[int, dict[int, Any]]
+"""The position of a row, and its values by the positions of their columns. Both count from 0."""
+
+
+def unescape(text: str) -> str:
+    """Replace each escape such as ``_x000D_`` by its character. Half a surrogate pair stays."""
+    return _ESCAPE.sub(_character, text) if "_x" in text else text
+
+
+def _character(escape: re.Match[str]) -> str:
+    return bytes.fromhex("".join(escape.groups(""))).decode("utf-16-be")
+
+
+class WorkbookCells:
+    """The cells of a workbook. Raises as :class:`WorkbookParts`.
+
+    Attributes:
+        sheets: the name of each sheet, and whether it is visible, by the name of its part.
+    """
+
+    def __init__(self, parts: WorkbookParts) -> None:
+        self._parts = parts
+        main = dict(parts.related("").values()).get("officeDocument", "xl/workbook.xml")
+        related = parts.related(main)
+        self._epoch = WINDOWS_EPOCH
+        self.sheets: dict[str, tuple[str, bool]] = {}
+        for parent, tag, attributes, _ in parts.elements(main):
+            if tag == "workbookPr" and attributes.get("date1904") in ("1", "true"):
+                self._epoch = MAC_EPOCH
+            elif (parent, tag) == ("sheets", "sheet"):
+                reference = next((attributes[key] for key in attributes if key.endswith(":id")), "")
+                if reference in related and related[reference][0] != "chartsheet":
+                    is_visible = attributes.get("state", "visible") == "visible"
+                    self.sheets[related[reference][1]] = unescape(attributes["name"]), is_visible
+        by_kind = dict(related.values())
+        self._strings = [*self._read_strings(by_kind.get("sharedStrings", "xl/sharedStrings.xml"))]
+        self._time_kinds = self._read_time_kinds(by_kind.get("styles", "xl/styles.xml"))
+
+    def rows(self, sheet: str) -> Iterator[NumberedRow]:
+        """Yield the rows that have values, from the part with this name."""
+        formulas = _Formulas(self._parts)
+        number = column = -1
+        row: dict[int, Any] = {}
+        saved, characters = "", 0
+        runs: list[str] = []  # a text has one for each change of its font
+        formula: tuple[dict[str, str], str] | None = None
+        for parent, tag, attributes, text in self._parts.elements(sheet):
+            if tag == "v":
+                saved = text
+            elif tag == "c" and parent == "row":
+                place = attributes.get("r")
+                column = _column_of(place.rstrip("0123456789")) if place else column + 1
+                kind = attributes.get("t", "n")
+                if kind == "inlineStr":
+                    value = "".join(runs)
+                else:
+                    value = self._value(saved, kind, attributes.get("s")) if saved else ""
+                if formula:
+                    formulas.remember(*formula, place)
+                    if not saved and kind == "n":  # never calculated, which is not empty
+                        value = formulas.text(*formula, place)
+                if value != "":
+                    row[column] = value
+                    characters += len(value) if type(value) is str else 0
+                saved, formula, runs = "", None, []
+                if column >= COLUMNS_MAX or characters > TEXT_BYTES_MAX:
+                    raise self._parts.too_large(
+                        f"a row has more than {COLUMNS_MAX:,} columns or {TEXT_BYTES_MAX:,} "
+                        "characters"
+                    )
+            elif tag == "t" and parent != "rPh":  # that would be a guide to pronunciation
+                runs.append(unescape(text))
+            elif tag == "f" and parent == "c":
+                formula = attributes, text
+            elif tag == "row" and parent == "sheetData":
+                number = max(number + 1, int(float(attributes.get("r", 0))) - 1)
+                if number >= ROWS_MAX:
+                    raise self._parts.too_large(f"a sheet has more than {ROWS_MAX:,} rows")
+                if row:
+                    yield number, row
+                row, column, characters = {}, -1, 0
+
+    def _value(self, saved: str, kind: str, style: str | None) -> Any:
+        """Excel has one type for all numbers, and one for dates and times."""
+        if kind == "s":
+            return self._strings[int(saved)]
+        if kind == "b":
+            return bool(int(saved))
+        if kind not in ("n", "d"):
+            return unescape(saved)
+        time_kind = self._time_kinds.get(int(style or 0))
+        if kind == "d":
+            value = from_ISO8601(saved)
+        else:
+            value = float(saved) if "." in saved or "e" in saved or "E" in saved else int(saved)
+            if not time_kind:
+                is_whole = type(value) is float and value.is_integer()
+                return int(value) if is_whole and abs(value) <= _EXACT_INT_MAX else value
+            try:
+                value = from_excel(value, self._epoch, timedelta=time_kind == "timedelta")
+            except (OverflowError, ValueError):
+                return "#VALUE!"
+        is_midnight = type(value) is datetime.datetime and value.time() == datetime.time()
+        return value.date() if is_midnight and time_kind == "date" else value
+
+    def _read_strings(self, part: str) -> Iterator[str]:
+        """Yield the texts to which the cells of all sheets refer by number."""
+        if self._parts.size_bytes(part) > SHARED_STRINGS_BYTES_MAX:
+            raise self._parts.too_large(
+                f"its shared strings unpack to more than {SHARED_STRINGS_BYTES_MAX >> 20:,} MiB"
+            )
+        runs: list[str] = []
+        for parent, tag, _, text in self._parts.elements(part) if part in self._parts else ():
+            if tag == "t" and parent != "rPh":
+                runs.append(unescape(text))
+            elif tag == "si":
+                yield "".join(runs)
+                runs.clear()
+
+    def _read_time_kinds(self, part: str) -> dict[int, str]:
+        """Return :func:`_time_kind` for the positions of those styles that show times."""
+        formats = dict(numbers.BUILTIN_FORMATS)
+        styles: list[int] = []
+        for parent, tag, attributes, _ in self._parts.elements(part) if part in self._parts else ():
+            if (parent, tag) == ("numFmts", "numFmt"):
+                formats[int(attributes["numFmtId"])] = attributes["formatCode"]
+            elif (parent, tag) == ("cellXfs", "xf"):
+                styles.append(int(attributes.get("numFmtId", 0)))
+        kinds = {number: _time_kind(formats.get(number, "")) for number in {*styles}}
+        return {at: kinds[number] for at, number in enumerate(styles) if kinds[number]}
+
+
+class _Formulas:
+    """The formulas of a sheet. A shared formula is written out only in its first cell."""
+
+    def __init__(self, parts: WorkbookParts) -> None:
+        self._parts = parts
+        self._shared: dict[str | None, tuple[str, str]] = {}
+        self._characters = 0
+
+    def remember(self, attributes: dict[str, str], text: str, place: str | None) -> None:
+        if attributes.get("t") == "shared" and place and 0 < len(text) <= _FORMULA_CHARACTERS_MAX:
+            self._shared.setdefault(attributes.get("si"), (f"={unescape(text)}", place))
+
+    def text(self, attributes: dict[str, str], text: str, place: str | None) -> str:
+        """Return the formula of the cell at a place such as "B2"."""
+        if text or not place or attributes.get("si") not in self._shared:
+            return f"={unescape(text)}"
+        formula, origin = self._shared[attributes.get("si")]
+        self._characters += len(formula)
+        if self._characters > self._parts.bytes_max:
+            raise self._parts.too_large(f"its formulas take over {self._parts.bytes_max:,} bytes")
+        return str(Translator(formula, origin).translate_formula(place))
+
+
+@lru_cache(maxsize=1024)
+def _column_of(letters: str) -> int:
+    return int(column_index_from_string(letters.replace("$", ""))) - 1
+
+
+def _time_kind(format: str) -> str:
+    """Return "date", "time", "datetime" or "timedelta" for a format of numbers, or ""."""
+    format = format[:255]  # as in Excel; the search in a long one is slow
+    if not numbers.is_date_format(format):
+        return ""
+    if numbers.is_timedelta_format(format):
+        return "timedelta"
+    return numbers.is_datetime(format.lower()) or "datetime"

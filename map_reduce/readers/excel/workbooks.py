@@ -1,0 +1,119 @@
+"""Opens an Excel workbook, and chooses the sheet to read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from map_reduce.errors import InputUnreadableError, MapReduceError, did_you_mean, shortened
+from map_reduce.readers.excel.workbook_parts import WorkbookParts
+
+if TYPE_CHECKING:
+    from map_reduce.readers.excel.workbook_cells import NumberedRow, WorkbookCells
+
+_OLD_OFFICE_MAGIC = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
+
+_COVER_ROWS_MAX = 5
+"""A sheet with so few rows, of one cell each, is taken for a cover."""
+
+
+class Sheet:
+    """One sheet of the workbook with these bytes.
+
+    Args:
+        wanted: its name, "/" and its position, or "" for the first visible one with a table.
+
+    Attributes:
+        name: its name.
+        others: the names of the other visible sheets.
+        parts: the files in the workbook.
+
+    Raises:
+        InputUnreadableError: the file is no workbook, is beyond a limit or has no such sheet, or
+            openpyxl is missing.
+    """
+
+    def __init__(self, data: bytes, path: str, wanted: str) -> None:
+        _check_is_workbook(data, path)
+        try:
+            import openpyxl  # noqa: F401
+
+            from map_reduce.readers.excel.workbook_cells import WorkbookCells
+        except ImportError as error:
+            raise InputUnreadableError(
+                f"to read Excel files, run pip install openpyxl on every node ({error})"
+            ) from error
+        self._path = path
+        with _reporting_damage(path):
+            self.parts = WorkbookParts(data, path)
+            self._cells = WorkbookCells(self.parts)
+            sheets = self._cells.sheets
+            names = {part: name for part, (name, _) in sheets.items()}
+            visible = [part for part, (_, is_visible) in sheets.items() if is_visible] or [*sheets]
+            if wanted:
+                self._part = [*names][_find_sheet([*names.values()], wanted, path)]
+            else:
+                self._part = _choose_sheet(self._cells, visible)
+        self.name = names[self._part]
+        self.others = [names[part] for part in visible if part != self._part]
+
+    def rows(self) -> Iterator[NumberedRow]:
+        """Yield the rows that have values."""
+        with _reporting_damage(self._path):
+            yield from self._cells.rows(self._part)
+
+
+def _check_is_workbook(data: bytes, path: str) -> None:
+    if data.startswith(_OLD_OFFICE_MAGIC):
+        raise InputUnreadableError(
+            f"{path!r} is an old Excel file (.xls), or has a password; open it in a spreadsheet, "
+            "and save it as .xlsx without a password"
+        )
+    if not data.startswith(b"PK"):
+        raise InputUnreadableError(
+            f"{path!r} is not an Excel workbook: it begins with {data[:20]!r}. If it is text, pass "
+            "Csv(…) or --input-format csv; if it is compressed, unpack it"
+        )
+
+
+@contextmanager
+def _reporting_damage(path: str) -> Iterator[None]:
+    try:
+        yield
+    except (MapReduceError, MemoryError):
+        raise
+    except Exception as error:  # of zipfile, of the XML parser, or of a value that makes no sense
+        raise InputUnreadableError(
+            f"{path!r} is damaged, or not an Excel workbook ({type(error).__name__}: "
+            f"{shortened(str(error), 200)}); open it in a spreadsheet, and save it as .xlsx"
+        ) from error
+
+
+def _find_sheet(names: list[str], wanted: str, path: str) -> int:
+    """Return the position of a sheet."""
+    if wanted.startswith("/"):
+        if int(wanted[1:]) < len(names):
+            return int(wanted[1:])
+        problem = f"no sheet at position {wanted[1:]} (counted from 0)"
+    elif wanted in names:
+        return names.index(wanted)
+    else:
+        for position, name in enumerate(names):
+            if name.strip().casefold() == wanted.strip().casefold():
+                return position
+        problem = f"no sheet {wanted!r}{did_you_mean(wanted, names)}"
+    raise InputUnreadableError(f"{path!r} has {problem}; it has {', '.join(map(repr, names))}")
+
+
+def _choose_sheet(cells: WorkbookCells, sheets: list[str]) -> str:
+    """Return the first sheet with a table; else the first with any cells."""
+    with_cells = []
+    for sheet in sheets if len(sheets) > 1 else ():
+        widths = [len(row) for _, row in islice(cells.rows(sheet), _COVER_ROWS_MAX + 1)]
+        if len(widths) > _COVER_ROWS_MAX or max(widths, default=0) > 1:
+            return sheet
+        if widths:
+            with_cells.append(sheet)
+    return (with_cells or sheets)[0]

@@ -1,0 +1,320 @@
+"""Opens a Parquet or Arrow file, so that it can be cut at any place like text.
+
+Such a file stores rows in groups, and lists their positions at its end. To cut it like text, each
+place in the file represents a row: the groups cover its whole length, each in proportion to its
+data, with its rows spread evenly. So a part of the file has the rows between its two ends, and no
+row numbers have to be sent::
+
+    file    ├──────────────┬───────────────────────┤     places 0 … size
+    groups        0        │           1
+    rows    0     20     40│40                   90
+    parts   ├───────┼──────┼───────────┼───────────┤
+
+Pages inside a group cannot be found separately. So a worker whose part begins inside a group reads
+the group's first rows too, and skips them. That is fast compared to making dicts of rows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from itertools import accumulate, pairwise
+from types import MappingProxyType
+from typing import Any
+
+from map_reduce.errors import InputUnreadableError, MapReduceError
+from map_reduce.messages.splits import FileText
+from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.storage.unpacking import detect_packing
+from map_reduce.readers.tables.partition_columns import parse_partition_columns
+from map_reduce.readers.tables.pyarrow_import import import_pyarrow
+from map_reduce.util.column_names import find_name
+
+BUFFER_BYTES = 1 << 20
+
+
+REMOTE_BUFFER_BYTES = 8 << 20
+"""How much to read at a time for each column. More for stores, where each read is a request."""
+
+
+_OTHER_TABLES = (
+    (b"ORC", "an ORC file", "orc.read_table(path)"),
+    (b"FEA1", "an old Feather file", "feather.read_table(path)"),
+    (b"\xff\xff\xff\xff", "an Arrow stream", "ipc.open_stream(path).read_all()"),
+)
+
+
+def batch_bytes(batch: Any) -> int:
+    """Return the size of the data in a record batch."""
+    try:
+        return int(batch.nbytes)
+    except import_pyarrow().ArrowException:  # some releases fail for a part of some types
+        return int(batch.get_total_buffer_size())
+
+
+class _PyarrowSource:
+    """A file, with the methods that pyarrow needs."""
+
+    closed = False
+
+    def __init__(self, file: OpenFile, size: int) -> None:
+        self._file = file
+        self._size = size
+        self._position = 0
+
+    def read(self, size: int = -1, /) -> bytes:
+        left = max(0, self._size - self._position)
+        data = self._file.read_at(self._position, left if size < 0 else min(size, left))
+        self._position += len(data)
+        return data
+
+    def seek(self, offset: int, whence: int = 0, /) -> int:
+        self._position = (0, self._position, self._size)[whence] + offset
+        return self._position
+
+    def tell(self) -> int:
+        return self._position
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        """Does nothing: the code that opened the file closes it."""
+
+
+class TableFile:
+    """A Parquet or Arrow file, as a sequence of row groups.
+
+    Args:
+        sizes: the size of each group, in any unit.
+
+    Attributes:
+        names: the names of its columns.
+        wanted_names: the user's spelling for each of the chosen columns, if one differs.
+    """
+
+    names: list[str]
+    wanted_names: Mapping[str, str] = MappingProxyType({})
+    _index: tuple[str, range] | None = None
+
+    def __init__(self, file_size: int, sizes: list[int]) -> None:
+        sizes = [max(1, size) for size in sizes]
+        total = sum(sizes) or 1
+        self.places = [file_size * before // total for before in accumulate(sizes, initial=0)]
+
+    def row_count(self, group: int) -> int:
+        raise NotImplementedError
+
+    def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
+        """Yield the record batches of a group."""
+        raise NotImplementedError
+
+    def select(self, columns: tuple[str, ...]) -> None:
+        """Let :meth:`read` leave out the other columns, if that saves time."""
+
+    def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
+        """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
+
+        As in pandas, it is ignored if the file has another number of rows: then the metadata was
+        copied from a larger table.
+        """
+        try:
+            metadata = schema.pandas_metadata or {}
+        except ValueError:  # it is not JSON, but the columns themselves can be read
+            return
+        for index in metadata.get("index_columns", ()):
+            if not isinstance(index, dict) or index.get("name") is None:
+                continue
+            name, values = str(index["name"]), range(index["start"], index["stop"], index["step"])
+            if name in self.names or (columns and name not in columns):
+                continue
+            if len(values) == sum(map(self.row_count, range(len(self.places) - 1))):
+                self.names, self._index = [*self.names, name], (name, values)
+
+    def _with_index(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield the batches of a group, with the column of :meth:`add_range_index`."""
+        if self._index is None:
+            yield from batches
+            return
+        pa, (name, values) = import_pyarrow(), self._index
+        row = sum(map(self.row_count, range(group)))
+        for batch in batches:
+            yield batch.append_column(name, pa.array(values[row : row + len(batch)], pa.int64()))
+            row += len(batch)
+
+    def parts(self, pieces: int, group_parts: int) -> list[tuple[int, int]]:
+        """About ``pieces`` even parts, each as (place, number of the first row)."""
+        size = self.places[-1]
+        cuts: list[tuple[int, int]] = []
+        number = 0
+        for group, (start, end) in enumerate(pairwise(self.places)):
+            for part in range(group_parts):
+                place = start + (end - start) * part // group_parts
+                row = number + self._row(group, place)
+                if not cuts or row > cuts[-1][1]:
+                    cuts.append((place, row))
+            number += self.row_count(group)
+        while cuts and cuts[-1][1] >= number:  # nothing follows
+            cuts.pop()
+        chosen: list[tuple[int, int]] = []
+        for part in range(pieces):
+            at = bisect_left(cuts, (size * part // pieces, 0))
+            if at < len(cuts) and (not chosen or cuts[at] > chosen[-1]):
+                chosen.append(cuts[at])
+        return chosen
+
+    def batches(
+        self, start: int, end: int, piece_bytes: int, rows_max: int
+    ) -> Iterator[tuple[Any, int]]:
+        """Yield the record batches between two places, each with the place after it."""
+        for group, (begin, after) in enumerate(pairwise(self.places)):
+            if begin >= end or begin < start >= after:
+                continue
+            rows = self.row_count(group)
+            row = 0
+            from_row = self._row(group, start) if begin < start else 0
+            to_row = self._row(group, end) if end < after else rows
+            if from_row >= to_row:
+                continue
+            for batch in self._with_index(group, self.read(group, piece_bytes, rows_max)):
+                skipped = max(0, from_row - row)
+                wanted = batch.slice(skipped, max(0, to_row - row - skipped))
+                row += batch.num_rows
+                if wanted.num_rows:
+                    yield wanted, begin + (after - begin) * min(row, to_row) // rows
+                if row >= to_row:
+                    break
+
+    def _row(self, group: int, place: int) -> int:
+        start, end = self.places[group : group + 2]
+        return (place - start) * self.row_count(group) // max(1, end - start)
+
+
+class _ParquetTable(TableFile):
+    def __init__(
+        self, source: _PyarrowSource, file_size: int, columns: tuple[str, ...], is_remote: bool
+    ):
+        from pyarrow import parquet
+
+        buffer_bytes = REMOTE_BUFFER_BYTES if is_remote else BUFFER_BYTES
+        opened = partial(parquet.ParquetFile, source, buffer_size=buffer_bytes, pre_buffer=False)
+        self._file = opened()
+        self._columns = list(columns) or None
+        self.names = self._file.schema_arrow.names
+        metadata = self._file.metadata
+        self._groups = [metadata.row_group(at) for at in range(metadata.num_row_groups)]
+        sizes = [
+            sum(group.column(at).total_compressed_size for at in range(group.num_columns))
+            for group in self._groups
+        ]
+        super().__init__(file_size, sizes)
+        self._int96: list[str] = []
+        if any(column.physical_type == "INT96" for column in self._file.schema):
+            self._coarse = opened(metadata=metadata, coerce_int96_timestamp_unit="us")
+            from map_reduce.readers.tables.int96 import overflowing_columns
+
+            doubtful = overflowing_columns(self._file, self._coarse)
+            self._int96 = [name for name in doubtful if not columns or name in columns]
+        self.add_range_index(self._file.schema_arrow, columns)
+
+    def row_count(self, group: int) -> int:
+        return int(self._groups[group].num_rows)
+
+    def select(self, columns: tuple[str, ...]) -> None:
+        self._columns = list(columns)
+        self._int96 = [name for name in self._int96 if name in columns]
+
+    def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
+        row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1
+        rows = max(1, min(rows_max, piece_bytes // row_bytes))
+        options = {"batch_size": rows, "row_groups": [group], "use_threads": False}
+        batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
+        if not self._int96:
+            return batches
+        from map_reduce.readers.tables.int96 import is_from_pyarrow, repair_overflows
+
+        coarse = self._coarse.iter_batches(columns=self._int96, **options)
+        return repair_overflows(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
+
+
+class _ArrowTable(TableFile):
+    def __init__(self, source: _PyarrowSource, file_size: int, columns: tuple[str, ...]) -> None:
+        pa = import_pyarrow()
+        whole = pa.ipc.open_file(source)
+        self.names = whole.schema.names
+        self._order = [name for name in columns if name in self.names] if columns else None
+        wanted = sorted(self.names.index(name) for name in self._order or ())
+        self._first = pa.ipc.open_file(source, options=pa.ipc.IpcReadOptions(included_fields=[0]))
+        options = pa.ipc.IpcReadOptions(included_fields=wanted, use_threads=False)
+        self._file = pa.ipc.open_file(source, options=options)
+        self._rows: dict[int, int] = {}
+        super().__init__(file_size, [1] * whole.num_record_batches)
+        self.add_range_index(whole.schema, columns)
+
+    def row_count(self, group: int) -> int:
+        if group not in self._rows:
+            self._rows[group] = self._first.get_batch(group).num_rows
+        return self._rows[group]
+
+    def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
+        batch = self._file.get_batch(group)
+        if self._order is not None:
+            batch = batch.select(self._order)
+        rows = max(1, min(rows_max, piece_bytes // (batch_bytes(batch) // batch.num_rows + 1)))
+        for start in range(0, batch.num_rows, rows):
+            yield batch.slice(start, rows)
+
+
+def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> TableFile:
+    """Open a file. Raises InputUnreadableError if it is no such file, or lacks columns."""
+    path, size = split.path, split.file_size
+    first = file.read_at(0, 512)
+    source = _PyarrowSource(file, size)
+    import_pyarrow()
+    with reporting_damage(path):
+        if first.startswith(b"PAR1"):
+            is_remote = not isinstance(file, OpenFile)
+            table: _ParquetTable | _ArrowTable = _ParquetTable(source, size, columns, is_remote)
+        elif first.startswith(b"ARROW1"):
+            table = _ArrowTable(source, size, columns)
+        else:
+            packing = detect_packing(first, path)
+            advice = "it may be text; then pass Csv(…)"
+            if packing:
+                advice = f"it is compressed with {packing}; unpack it first"
+            for magic, name, reader in _OTHER_TABLES:
+                if first.startswith(magic):
+                    advice = f"it is {name}; pass pyarrow.{reader}"
+            raise InputUnreadableError(f"{path!r} is neither a Parquet nor an Arrow file: {advice}")
+    if len({*table.names}) < len(table.names):
+        duplicate = next(name for name in table.names if table.names.count(name) > 1)
+        raise InputUnreadableError(f"{path!r} has several columns {duplicate!r}; rename them")
+    available = {*table.names, *parse_partition_columns(path, columns, table.names)}
+    spelled = tuple(find_name(name, available) or name for name in columns)
+    if spelled != columns and len({*spelled}) == len({*columns}):
+        respelled = open_table(file, split, spelled)
+        respelled.wanted_names = dict(zip(spelled, columns, strict=True))
+        return respelled
+    if missing := [name for name in columns if name not in available]:
+        raise InputUnreadableError(
+            f"{path!r} has no column {missing[0]!r}; it has {', '.join(map(repr, table.names))}"
+        )
+    return table
+
+
+@contextmanager
+def reporting_damage(path: str) -> Iterator[None]:
+    """Turn the errors of pyarrow into an InputUnreadableError that names the file."""
+    try:
+        yield
+    except (MapReduceError, MemoryError):
+        raise
+    except Exception as error:  # of pyarrow, which has several kinds
+        if isinstance(error, OSError) and error.errno:
+            raise InputUnreadableError(f"cannot read {path!r}: {error}") from error
+        raise InputUnreadableError(f"{path!r} is damaged, or not complete: {error}") from error

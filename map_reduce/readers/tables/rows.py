@@ -1,0 +1,196 @@
+"""Reads the rows of Parquet and Arrow files as records.
+
+The rows of a file (``files.py``) are passed on in *frames*, here and in the ring. A frame has
+the number of its rows and bytes, followed by an Arrow stream with the rows.
+
+This module is imported only if there are tables to read.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from map_reduce.messages.splits import FileText
+from map_reduce.readers.frames import bad_row_error, rows_of
+from map_reduce.readers.lines import Lines, PieceAt, Undecodable
+from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
+from map_reduce.readers.tables.partition_columns import parse_partition_columns
+from map_reduce.readers.tables.pyarrow_import import import_pyarrow
+from map_reduce.util.column_names import find_name
+
+GROUP_PARTS_MAX = 8
+"""How many parts a group is cut into. For each part, a worker also reads the ones before it."""
+
+
+ROWS_MAX = 1 << 12
+"""How many rows are dicts at a time."""
+
+
+BATCH_ROWS_MAX = 1 << 16
+
+
+BATCH_FACTOR = 32
+"""Batches are this many times larger than the pieces in which text is read."""
+
+
+_FRAME_HEADER = struct.Struct("<QQ")
+
+
+class TableRows(RecordKind):
+    """Rows as dicts by column names."""
+
+    unit = "row"
+    is_text = False
+    is_table = True
+    follows_lines = False
+    batches = False
+
+    def parts(self, file: OpenFile, whole: FileText, pieces: int) -> list[tuple[int, int]]:
+        """About ``pieces`` even parts, each as (place, number of the first row)."""
+        table = open_table(file, whole, self.rows.columns)
+        return table.parts(pieces, 1 if self.batches else GROUP_PARTS_MAX)
+
+    def pieces(
+        self, file: OpenFile, split: FileText, piece_bytes: int, needed: tuple[str, ...] = ()
+    ) -> Iterator[PieceAt]:
+        """Yield the rows of a split as frames of about ``piece_bytes`` or more.
+
+        Args:
+            needed: if the rows have all these columns, the others are left out.
+        """
+        columns = self.rows.columns
+        table = open_table(file, split, columns)
+        renamed = table.wanted_names
+        columns = (*renamed,) or columns
+        names = columns or [*table.names, *parse_partition_columns(split.path, None, table.names)]
+        needed = tuple(dict.fromkeys(find_name(name, names) or name for name in needed))
+        is_narrow = bool(needed) and not self.batches and {*needed} <= {*names}
+        if is_narrow:
+            columns = needed
+            table.select(columns)
+        from map_reduce.readers.tables.arrow_values import (
+            simplify,  # needs pyarrow, which is there now
+        )
+
+        partition_values = parse_partition_columns(
+            split.path, columns or None, table.names, self.rows.texts
+        )
+        if self.batches or is_narrow:
+            piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
+        else:
+            rows_max = ROWS_MAX
+        pending: list[Any] = []
+        pending_bytes = pending_place = place = 0
+        with reporting_damage(split.path):
+            for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):
+                for name, value in partition_values.items():
+                    column = import_pyarrow().repeat(value, batch.num_rows)
+                    batch = batch.append_column(name, column)
+                if renamed:
+                    batch = batch.rename_columns([renamed[name] for name in batch.schema.names])
+                rows = batch if self.batches else simplify(batch)
+                if (
+                    pending and rows.schema != pending[0].schema
+                ):  # units of time depend on the values
+                    yield _encode_frame(pending), pending_place - split.start
+                    pending, pending_bytes = [], 0
+                pending.append(rows)
+                pending_bytes, pending_place = pending_bytes + batch_bytes(batch), place
+                if pending_bytes >= piece_bytes:
+                    yield _encode_frame(pending), place - split.start
+                    pending, pending_bytes = [], 0
+            if pending:
+                yield _encode_frame(pending), place - split.start
+
+    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+        """Yield complete frames. Those of a block come in pieces of any size."""
+        pending = bytearray()
+        for data, bytes_in in pieces:
+            if not pending and len(data) >= _FRAME_HEADER.size and len(data) == _frame_bytes(data):
+                yield data, bytes_in
+                continue
+            pending += data
+            while len(pending) >= _FRAME_HEADER.size and len(pending) >= (
+                end := _frame_bytes(pending)
+            ):
+                yield bytes(pending[:end]), bytes_in
+                del pending[:end]
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[NumberedRecords]:
+        number = first_line
+        for batch, bytes_in in read_record_batches(lines, pieces):
+            if self.batches:
+                yield [number], [batch], bytes_in
+            else:
+                for start in range(0, batch.num_rows, ROWS_MAX):
+                    rows = to_dicts(lines, batch.slice(start, ROWS_MAX), number + start)
+                    yield range(number + start, number + start + len(rows)), rows, bytes_in
+            number += batch.num_rows
+
+    def count(self, lines: Lines, data: bytes) -> int:
+        rows = at = 0
+        while at < len(data):
+            frame_rows, size = _FRAME_HEADER.unpack_from(data, at)
+            rows += frame_rows
+            at += _FRAME_HEADER.size + size
+        return rows
+
+
+class TableBatches(TableRows):
+    """Many rows at a time, as record batches of pyarrow."""
+
+    batches = True
+
+
+def read_record_batches(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[tuple[Any, int]]:
+    """Yield the record batches in frames, each with how many bytes of the split were read."""
+    for frame, bytes_in in TableRows(lines.format.rows).whole(lines, pieces):
+        for batch in _decode_frame(frame):
+            yield batch, bytes_in
+
+
+def to_dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
+    """Return the rows of a batch; :class:`Undecodable` for bad ones, if ``lines`` keep those."""
+    from map_reduce.readers.tables.arrow_values import column_values
+
+    problems: dict[int, str] = {}
+    columns = [
+        column_values(field.name, field, column, problems)
+        for field, column in zip(batch.schema, batch.columns, strict=True)
+    ]
+    rows: list[Any] = rows_of(batch.schema.names, columns)
+    for at, reason in sorted(problems.items()):
+        if not lines.keep_bad:
+            raise bad_row_error(f"row {first_row + at} of {lines.path}", reason)
+        others = {name: value for name, value in rows[at].items() if value is not None}
+        rows[at] = Undecodable(repr(others), reason)
+    return rows
+
+
+def _encode_frame(batches: list[Any]) -> bytes:
+    """Return a frame with the rows of these record batches."""
+    pa = import_pyarrow()
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batches[0].schema) as stream:
+        for batch in batches:
+            stream.write_batch(batch)
+    data = sink.getvalue()
+    return b"".join((_FRAME_HEADER.pack(sum(batch.num_rows for batch in batches), data.size), data))
+
+
+def _frame_bytes(frame: bytes | bytearray) -> int:
+    """Return the length of a frame, of which at least the header is there."""
+    return _FRAME_HEADER.size + int(_FRAME_HEADER.unpack_from(frame)[1])
+
+
+def _decode_frame(frame: bytes) -> Iterator[Any]:
+    """Yield the record batches in a frame."""
+    pa = import_pyarrow()
+    with pa.ipc.open_stream(pa.py_buffer(frame).slice(_FRAME_HEADER.size)) as stream:
+        yield from stream
