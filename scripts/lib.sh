@@ -56,8 +56,8 @@ python_candidates() {
         printf '%s\n' "$PYTHON"
         return
     fi
-    printf '%s\n' python3 python3.14 python3.13 python3.12 python3.11 python3.10 python
-    managed_pythons '3.1[0-4]'
+    printf '%s\n' python3 python3.15 python3.14 python3.13 python3.12 python3.11 python3.10 python
+    managed_pythons '3.1[0-5]'
 }
 
 # Interpreters that pyenv keeps, whether or not it has them in PATH: managed_pythons VERSION.
