@@ -46,7 +46,6 @@ from map_reduce.execution.failures import (
 )
 from map_reduce.execution.faults import Fault
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.key_origins import describe_key_origins
 from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.map.sort_sample import sample_bounds
@@ -54,7 +53,7 @@ from map_reduce.execution.map.task import MappedSplit, MapPhase
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.reduce.output_writer import ResultWriter, create_result_writer
 from map_reduce.execution.reduce.reducer import ReducePhase
-from map_reduce.execution.shuffle.key_errors import KeyMethodFailure, to_key_failure
+from map_reduce.execution.shuffle.key_errors import to_key_failure
 from map_reduce.execution.shuffle.memory import MemoryGauge, SpillGauge, spill_threshold
 from map_reduce.execution.shuffle.ranges import RangePartitioner, UnsortableKeys
 from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
@@ -233,7 +232,7 @@ class _Attempt:
             elif isinstance(work, MapWork) and work.cache is not None:
                 result = self._run_cached()
             else:
-                result = self._run_at_once()
+                result = self._run_with_skipping()
             if self._doubts is not None:
                 self._doubts.check()
             self._bad_file.hand_over(self._tracker.on_entry)
@@ -263,25 +262,12 @@ class _Attempt:
     ) -> cached_attempt.MappedPiece:
         self._work, self._functions, self._output = work, functions, output
         self._counters.clear()
-        mapped, _ = self._run_at_once()
+        mapped, _ = self._run_with_skipping()
         assert isinstance(mapped, MapOutput)
         if (bad_records := self._bad_records) is None:
             return cached_attempt.MappedPiece(mapped)
         is_storable = not bad_records.doubts.has_bad_file
         return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
-
-    def _run_at_once(self) -> tuple[Outcome, Path | None]:
-        try:
-            return self._run_with_skipping()
-        except (UnsortableKeys, KeyMethodFailure) as failure:
-            if self._functions.step is not None:  # no step of a pipeline is called again
-                raise
-            origins_text = describe_key_origins(
-                self._work, self._local, self._functions, failure.keys
-            )
-            raise (
-                failure.with_origins(origins_text) if origins_text else failure
-            ) from failure.__cause__
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
         """Run the work, and start over with a filter if a record fails and may be skipped."""

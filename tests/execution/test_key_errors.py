@@ -164,7 +164,7 @@ def test_without_skipping_the_failure_names_the_record_and_the_method(
 
 @pytest.mark.parametrize("skipping", [None, ANY])
 @pytest.mark.parametrize("partitions", [0, 3])
-def test_keys_that_cannot_be_compared_with_one_another_are_named_with_their_records(
+def test_keys_that_cannot_be_compared_with_one_another_are_named(
     skipping: Skipping | None, partitions: int, tmp_path: Path
 ) -> None:
     functions = LoadedFunctions(ordered, listed, None, sorts=True)
@@ -172,7 +172,7 @@ def test_keys_that_cannot_be_compared_with_one_another_are_named_with_their_reco
     assert isinstance(outcome, Failed)
     told = outcome.failure.message
     assert told.startswith("ZeroDivisionError: no lt\n  in Key.__lt__, of keys of type Key: ")
-    assert "Key(12) is from item 2 ('lt others')" in told
+    assert "Key(12)" in told.splitlines()[1]
     assert "in _try" in told
     assert (outcome.failure.kind, outcome.retry) == ("MapError", True)
 
@@ -180,7 +180,7 @@ def test_keys_that_cannot_be_compared_with_one_another_are_named_with_their_reco
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("skipping", [None, ANY])
 @pytest.mark.parametrize("method", ["hash", "eq", "lt"])
-def test_a_key_that_fails_in_reduce_is_reported_with_its_map_output(
+def test_a_key_that_fails_in_reduce_is_reported_with_its_method(
     method: str, skipping: Skipping | None, sorts: bool, tmp_path: Path
 ) -> None:
     functions = LoadedFunctions(ordered, listed, None, sorts)
@@ -203,8 +203,6 @@ def test_a_key_that_fails_in_reduce_is_reported_with_its_map_output(
     assert isinstance(outcome, Failed)
     assert outcome.failure.kind == "ReduceError"
     assert f"in Key.__{method}__, of keys of type Key: " in outcome.failure.message
-    if method == "lt":
-        assert "is from map output map-0 of node" in outcome.failure.message
 
 
 def test_a_sample_ignores_keys_whose_methods_raise(tmp_path: Path) -> None:

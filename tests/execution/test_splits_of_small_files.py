@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_record_batches import PACKERS, file_split, lines_of, records, texts
 
-from map_reduce import reducers
 from map_reduce.errors import (
     InputChangedError,
     InputEncodingError,
@@ -22,7 +21,7 @@ from map_reduce.errors import (
     InputUnreadableError,
 )
 from map_reduce.execution.batches import describe_record, read_batches
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages import (
     BadRecord,
@@ -267,16 +266,3 @@ def test_lines_that_cannot_be_decoded_are_left_out_of_their_files(tmp_path: Path
     ]
     assert outcome.counts.records_in == 6
     assert outcome.counts.bytes_in == get_split_bytes(split_of(paths))
-
-
-def test_keys_that_have_no_order_are_traced_to_their_files(
-    three: list[Path], tmp_path: Path
-) -> None:
-    def mixed(number: int, line: str) -> Any:
-        return [(number if line == "seven" else line, 1)]
-
-    functions = assemble_functions(mixed, reducers.collect, None, sorts=True)
-    outcome, _ = attempt(MapWork(split_of(three), 2), functions, tmp_path / "o")
-    assert isinstance(outcome, Failed)
-    assert outcome.failure.kind == "BadKeyError"
-    assert f"1 is from line 2 of {three[2]} ('seven')" in outcome.failure.message

@@ -3,7 +3,6 @@
 This library compares and hashes keys far from the record that gave them. So an exception from a
 key's ``__eq__``, ``__hash__`` or ``<`` can appear anywhere. It is recognised by its traceback:
 the first function outside this library is one of these methods. Then the user's code is at fault.
-The record that gave the key is searched for (``execution/key_origins.py``).
 """
 
 from __future__ import annotations
@@ -35,24 +34,8 @@ class KeyMethodFailure(UserCodeFailure):
 
     affects_whole_job = False
 
-    def __init__(
-        self,
-        kind: type[MapReduceError],
-        error: BaseException,
-        method: KeyMethod,
-        origins_text: str = "",
-    ) -> None:
-        self._arguments = kind, error, method
-        where = f"{method}{'; ' if origins_text else ''}{origins_text}"
-        super().__init__(kind, where, original=error)
-
-    @property
-    def keys(self) -> tuple[Any, ...]:
-        return self._arguments[2].keys
-
-    def with_origins(self, origins_text: str) -> KeyMethodFailure:
-        """The same error, with the origin of the keys."""
-        return KeyMethodFailure(*self._arguments, origins_text)
+    def __init__(self, kind: type[MapReduceError], error: BaseException, method: KeyMethod) -> None:
+        super().__init__(kind, str(method), original=error)
 
 
 def find_key_method(error: BaseException) -> KeyMethod | None:

@@ -125,20 +125,12 @@ class UnsortableKeys(UserCodeFailure):
 
     def name_step(self, step: StepLabel | None) -> None:
         if step is not None:
-            first, other = map(format_value, self.keys)
+            first, other = map(format_value, self.error.values)
             self.step, self.where = step, f"in {step.text}"
             self.headline = (
                 f"the keys {first} and {other} cannot be sorted: {self.error.reason}; sort by keys "
                 "that can be compared, such as a column of numbers or one of strings"
             )
-
-    @property
-    def keys(self) -> tuple[Any, Any]:
-        return self.error.values
-
-    def with_origins(self, origins_text: str) -> UnsortableKeys:
-        """The same error, with the origin of the keys."""
-        return UnsortableKeys(self.error, origins_text)
 
 
 def compare_with_itself(key: Any) -> None:
