@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
-from map_reduce.testing.simulator.plan import shrink
+from map_reduce.testing.virtual_cluster.plan import shrink
 from simulation.verdict import Verdict
 
 

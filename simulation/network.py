@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import Network, RandomStream, World
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import Network, RandomStream, World
 
 STORM_DELAY_US = (200, 700_000)
 STORM_LOSS = 0.25

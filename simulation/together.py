@@ -6,7 +6,7 @@ with or without its disk. A client submits the job as a real one does. The judge
 
     the ring     it is ideal in the end
     blocks       D1 to D5 (``blocks/judge.py``); in the end each block is on its replica group
-    the job      J1, J2, J3 and J5 (``map_reduce/testing/simulator/node.py``), and
+    the job      J1, J2, J3 and J5 (``map_reduce/testing/virtual_cluster/node.py``), and
                  J8: when the client has released it, no node has anything of it
 
 ``python -m simulation.together --help`` runs seeds.
@@ -44,11 +44,11 @@ from map_reduce.records.record import Birth
 from map_reduce.records.repair import RecordRepair
 from map_reduce.ring.lookup import lookup
 from map_reduce.server.handlers import record_handlers
-from map_reduce.testing.simulator.cluster import SimulatedCluster
-from map_reduce.testing.simulator.driver import VirtualDriver
-from map_reduce.testing.simulator.node import SimulatedJobService
-from map_reduce.testing.simulator.plan import JobPlan, PlanEvent
-from map_reduce.testing.simulator.world import (
+from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
+from map_reduce.testing.virtual_cluster.driver import VirtualDriver
+from map_reduce.testing.virtual_cluster.node import SimulatedJobService
+from map_reduce.testing.virtual_cluster.plan import JobPlan, PlanEvent
+from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
     Host,
     RandomStream,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from map_reduce.testing.simulator.world import World
+from map_reduce.testing.virtual_cluster.world import World
 
 
 @dataclass

@@ -1,6 +1,6 @@
 """Count words on Dask, Ray and Spark: with map-reduce, and with the engine's own group-by.
 
-    scripts/bench --engines [--megabytes 100]              makes the text and its environment
+    scripts/measure/word_count --engines [--megabytes 100]          makes text and environment
     PYTHON benchmarks/run.py speed/engines FILE [--only dask ray]   PYTHON must have them
 
 Both ways use the same running cluster on this machine, in turn. Medians are shown; the first round

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.exit_status import EXIT_FAILED
-from map_reduce.deployment.down import take_down
-from map_reduce.deployment.hosts import SshHost, parse_host, parse_hosts_file
-from map_reduce.deployment.planning import apply_flags
-from map_reduce.deployment.state import lock_deployment
 from map_reduce.errors import ConfigError
+from map_reduce.ssh_setup.down import take_down
+from map_reduce.ssh_setup.hosts import SshHost, parse_host, parse_hosts_file
+from map_reduce.ssh_setup.planning import apply_flags
+from map_reduce.ssh_setup.state import lock_deployment
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 if TYPE_CHECKING:
-    from map_reduce.deployment import up
+    from map_reduce.ssh_setup import up
 else:  # it needs an extra, but `down` does not
-    up = LazyModule("map_reduce.deployment.up")
+    up = LazyModule("map_reduce.ssh_setup.up")
 
 
 def run_up(options: argparse.Namespace) -> int:

@@ -2,9 +2,9 @@
 
 Their work is written once, as *steps*: generators that yield an effect and are sent its result, or
 are thrown its error. A driver executes the effects: on a node with threads and the ring
-(``server/driver.py``), in the simulators in virtual time (``testing/simulator/driver.py``). So the
-simulators run the same code as a node. Steps can also yield the effects of ``transport/effects.py``
-and ``records/effects.py``.
+(``server/driver.py``), in the simulators in virtual time (``testing/virtual_cluster/driver.py``).
+So the simulators run the same code as a node. Steps can also yield the effects of
+``transport/effects.py`` and ``records/effects.py``.
 
 While a step waits for a result, it holds no lock except one taken with :class:`AcquireLock`.
 """

@@ -3,7 +3,7 @@
 Each kind is a subclass of :class:`~map_reduce.readers.record_kind.RecordKind`. The larger ones have
 their own modules, which are imported only if there are such records. To add a kind: write a class,
 add its name to :data:`_KINDS`, and define what users write in ``map_reduce/files.py``.
-``tests/integration/test_input_kinds.py`` shows what is still missing.
+``tests/integration/input/test_input_kinds.py`` shows what is still missing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Defines the effects by which procedures use records.
 
 A procedure yields one of these effects, and receives the result or the error. On a node,
-:func:`execute_record_effect` executes them; in the simulators, ``testing/simulator/driver.py``
-does.
+:func:`execute_record_effect` executes them; in the simulators,
+``testing/virtual_cluster/driver.py`` does.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Hundreds of random fault schedules run each minute. The scheduler, the records of the ring, the
 takeovers and the code that runs tasks are those of a real node. The network, the clocks and the
-deaths of nodes are simulated (``testing/simulator/``): nothing waits, no process starts, and a seed
-repeats a run. The user's functions run in this process::
+deaths of nodes are simulated (``testing/virtual_cluster/``): nothing waits, no process starts, and
+a seed repeats a run. The user's functions run in this process::
 
     a plan from the seed ── masters die, nodes pause, messages are lost and doubled ──▶ the job
                                                                                         │
@@ -33,9 +33,9 @@ from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.testing.input_records import copy_records, read_records, recognise_map
 from map_reduce.testing.sequential_run import describe_difference, run_loop
-from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
-from map_reduce.testing.simulator.run import JobVerdict, run_job_plan
-from map_reduce.testing.simulator.work import UserWork
+from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, shrink
+from map_reduce.testing.virtual_cluster.run import JobVerdict, run_job_plan
+from map_reduce.testing.virtual_cluster.work import UserWork
 from map_reduce.util.blocking import call_and_wait
 
 

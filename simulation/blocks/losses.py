@@ -8,8 +8,8 @@ group die, at the same instant or one after the other, with time for repair.
 from __future__ import annotations
 
 from map_reduce.messages.identifiers import Address, distance, identifier_of
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.blocks.plan import BlockKind, BlockPlan
 from simulation.blocks.run import draw_block, run_plan
 from simulation.ring.plan import RingActKind

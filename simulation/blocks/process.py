@@ -15,7 +15,7 @@ from map_reduce.errors import Refused
 from map_reduce.messages import BlockRef, Message, PieceStored, PutPiece, names
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.handlers import block_handlers
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream, VirtualProcess
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream, VirtualProcess
 from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk, Store

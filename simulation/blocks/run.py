@@ -12,8 +12,14 @@ from map_reduce.messages import AttemptId, BlockRef, Done, EndJob, names
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.survey import survey
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host, RandomStream, silenced_log
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import (
+    ACTED,
+    SECOND_US,
+    Host,
+    RandomStream,
+    silenced_log,
+)
 from map_reduce.transport import Ask, Procedure, translated
 from simulation.blocks.disk import StoredBlock
 from simulation.blocks.mutants import UNMUTATED, BlockMutant

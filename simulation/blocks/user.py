@@ -20,7 +20,7 @@ from map_reduce.blocks.transfer import StoreResult, read_local_copy
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
-from map_reduce.testing.simulator.world import VirtualProcess
+from map_reduce.testing.virtual_cluster.world import VirtualProcess
 from map_reduce.transport import Ask, Procedure
 from map_reduce.transport.effects import AskAll
 from simulation.blocks.disk import Store

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import count
 
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from math import log2
 
-from map_reduce.testing.simulator.world import RandomStream
+from map_reduce.testing.virtual_cluster.world import RandomStream
 from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 

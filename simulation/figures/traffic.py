@@ -8,7 +8,7 @@ from math import log
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.counting import Cost, count_cost
 from simulation.ring.process import MemberProcess
 from simulation.ring.world import RingWorld

@@ -15,7 +15,7 @@ import msgspec
 
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Member
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic

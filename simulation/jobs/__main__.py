@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 
-from map_reduce.testing.simulator.plan import JobPlan, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, with_restarts
 from simulation import command
 from simulation.command import Case
 from simulation.jobs.mutants import MUTANTS, mutated

@@ -22,7 +22,7 @@ from map_reduce.jobs.scheduling.task_queue import NodeConstraints
 from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
-from map_reduce.testing.simulator.cluster import SimulatedCluster
+from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 
 PROGRESS_OF_PHASE = {
     JobPhase.WAITING.value: 0,

@@ -33,9 +33,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.records.record import Birth
-from map_reduce.testing.simulator import run
-from map_reduce.testing.simulator.plan import JobPlan
-from map_reduce.testing.simulator.work import make_job_spec
+from map_reduce.testing.virtual_cluster import run
+from map_reduce.testing.virtual_cluster.plan import JobPlan
+from map_reduce.testing.virtual_cluster.work import make_job_spec
 from simulation.jobs.checks import CheckedCluster
 
 RECORDS = 10

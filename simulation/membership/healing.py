@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median
 
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.ring.plan import RingActKind, RingRunSettings

@@ -16,8 +16,8 @@ from typing import Any
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.detector import FailureDetector
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.ring.judge import FalseDeath

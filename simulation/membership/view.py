@@ -11,7 +11,7 @@ from itertools import count
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.counting import Cost, count_cost
 from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.testing.simulator.plan import EventPlan, PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
 SPAN_US = 3 * SECOND_US
 """Everything begins within this virtual time."""

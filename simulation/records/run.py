@@ -14,7 +14,7 @@ from map_reduce.records.lease import Lease, fenced, take_over_lease
 from map_reduce.records.paxos import ChangeOutcome, RecordProcedure
 from map_reduce.records.record import Record
 from map_reduce.testing.linearizability import NEVER, Operation, find_violation
-from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, silenced_log
+from map_reduce.testing.virtual_cluster.world import ACTED, SECOND_US, VirtualProcess, silenced_log
 from simulation.network import inject_fault
 from simulation.records.mutants import UNMUTATED, RecordMutant
 from simulation.records.plan import SPAN_US, RecordAct, RecordPlan

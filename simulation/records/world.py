@@ -22,8 +22,8 @@ from map_reduce.records.paxos import (
 )
 from map_reduce.records.record import Birth
 from map_reduce.records.repair import RecordRepair
-from map_reduce.testing.simulator.driver import VirtualDriver
-from map_reduce.testing.simulator.world import (
+from map_reduce.testing.virtual_cluster.driver import VirtualDriver
+from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
     WRITTEN,
     Host,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from map_reduce.ring.view import MEMBERS_MAX
-from map_reduce.testing.simulator.plan import EventPlan, PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
 SEED_ADDRESSES = 3
 """Addresses that a joining node knows."""

@@ -13,7 +13,13 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.ring.detector import FailureDetector
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.world import SECOND_US, Host, RandomStream, VirtualProcess, World
+from map_reduce.testing.virtual_cluster.world import (
+    SECOND_US,
+    Host,
+    RandomStream,
+    VirtualProcess,
+    World,
+)
 from map_reduce.transport.effects import Sleep
 from simulation.ring.detectors import OracleDetector
 from simulation.ring.judge import RingJudge

@@ -8,8 +8,8 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import ACTED, SECOND_US, Host
 from simulation.network import inject_fault
 from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
 from simulation.ring.trace import describe_state

@@ -9,7 +9,7 @@ from typing import cast
 from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member
 from map_reduce.ring.member import MemberStatus, RingMember
-from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.network import StormyNetwork
 from simulation.ring.judge import RingJudge
 from simulation.ring.plan import RingRunSettings

@@ -1,4 +1,4 @@
-"""Run by ``scripts/test_containers``; skipped without a Docker engine and its base image."""
+"""Run by ``scripts/suites/containers``; skipped without a Docker engine and its base image."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def image() -> Iterator[str]:
     """The image, built as batch_run builds it; its network goes at the end."""
     if not has_engine():
-        pytest.skip("no Docker engine answers; scripts/test_containers starts one")
+        pytest.skip("no Docker engine answers; scripts/suites/containers starts one")
     base = os.environ.get("CONTAINER_TEST_BASE")
     if base is None:
-        pytest.skip("CONTAINER_TEST_BASE names no base image; see scripts/test_containers")
+        pytest.skip("CONTAINER_TEST_BASE names no base image; see scripts/suites/containers")
     options = os.environ.get("CONTAINER_TEST_BUILD_OPTIONS", "").split()
     docker("build", "-q", *options, "--build-arg", f"PYTHON_IMAGE={base}", "-t", IMAGE, str(ROOT))
     yield IMAGE

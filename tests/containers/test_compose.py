@@ -57,7 +57,7 @@ def compose(image: str) -> Iterator[Compose]:
     plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False)
     command = ["docker", "compose"] if plugin.returncode == 0 else ["docker-compose"]
     if shutil.which(command[0]) is None:
-        pytest.skip("there is no Docker Compose; scripts/test_containers installs it")
+        pytest.skip("there is no Docker Compose; scripts/suites/containers installs it")
     command += ["--project-name", PROJECT, "--file", str(ROOT / "compose.yaml")]
 
     def call(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -175,7 +175,7 @@ def test_renewed_certificates_reach_nodes_that_run(cluster: Cluster) -> None:
     began = "{{.State.StartedAt}}"
     before = docker("inspect", "--format", began, *cluster.containers())
     folder = cluster.certs.parent
-    give = '. scripts/lib.sh; . scripts/containers.sh; give_certificates "$1" "$2"'
+    give = '. scripts/lib/common.sh; . scripts/lib/containers.sh; give_certificates "$1" "$2"'
     for number in (1, 2):
         name = f"node-{number}"
         cluster.command("certs", "issue", name, "--renew", "--days", "10", "--folder", str(folder))

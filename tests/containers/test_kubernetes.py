@@ -45,7 +45,7 @@ def first_commands() -> str:
 def cluster(image: str, tmp_path: Path) -> Iterator[Kubernetes]:
     programs = os.environ.get("CONTAINER_TEST_KUBERNETES")
     if not programs:
-        pytest.skip("CONTAINER_TEST_KUBERNETES names no folder; see scripts/test_containers")
+        pytest.skip("CONTAINER_TEST_KUBERNETES names no folder; see scripts/suites/containers")
     (tmp_path / "Dockerfile").write_text(f'FROM {image}\nENTRYPOINT ["sleep", "infinity"]\n')
     docker("build", "-q", "--network=none", "-t", PAUSE, str(tmp_path))
     (folder := tmp_path / "k").mkdir()

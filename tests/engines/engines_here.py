@@ -75,7 +75,7 @@ def need_ray() -> None:
     """Ray listens on the machine's outer address, whatever it is told."""
     need("ray")
     if set(psutil.net_if_addrs()) != {"lo"}:
-        pytest.skip("this machine has a network; scripts/test_engines runs Ray in one without")
+        pytest.skip("this machine has a network; scripts/suites/engines runs Ray in one without")
 
 
 @contextlib.contextmanager
@@ -92,7 +92,7 @@ def ray_here() -> Iterator[Any]:
 
 def need(package: str) -> None:
     if importlib.util.find_spec(package) is None:
-        pytest.skip(f"{package} is not installed; scripts/test_engines installs and runs it")
+        pytest.skip(f"{package} is not installed; scripts/suites/engines installs and runs it")
 
 
 ENGINES = {"small": small_one, "dask": dask_here, "spark": spark_here, "ray": ray_here}

@@ -6,10 +6,10 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.testing.simulator.node import SimulatedNode
-from map_reduce.testing.simulator.plan import JobPlan
-from map_reduce.testing.simulator.run import JobRun
-from map_reduce.testing.simulator.world import SECOND_US
+from map_reduce.testing.virtual_cluster.node import SimulatedNode
+from map_reduce.testing.virtual_cluster.plan import JobPlan
+from map_reduce.testing.virtual_cluster.run import JobRun
+from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.work import SyntheticWork
 

@@ -30,7 +30,7 @@ from map_reduce.messages import (
     ReleaseJob,
     StopAttempt,
 )
-from map_reduce.testing.simulator.plan import draw_plan
+from map_reduce.testing.virtual_cluster.plan import draw_plan
 from simulation.jobs.work import carry_out
 
 

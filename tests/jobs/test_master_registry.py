@@ -34,8 +34,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import Lease
-from map_reduce.testing.simulator.node import RESULT_TTL_S
-from map_reduce.testing.simulator.world import SECOND_US
+from map_reduce.testing.virtual_cluster.node import RESULT_TTL_S
+from map_reduce.testing.virtual_cluster.world import SECOND_US
 
 NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
 

@@ -21,9 +21,9 @@ from map_reduce.messages import InlineItems, StagePlan
 from map_reduce.pickling.results import read_result_lists
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle, unpickle_next
-from map_reduce.testing.simulator.plan import spread_over_stages
-from map_reduce.testing.simulator.run import run_job_plan
-from map_reduce.testing.simulator.work import UserWork, make_job_spec
+from map_reduce.testing.virtual_cluster.plan import spread_over_stages
+from map_reduce.testing.virtual_cluster.run import run_job_plan
+from map_reduce.testing.virtual_cluster.work import UserWork, make_job_spec
 from simulation.jobs.checks import CheckedCluster
 
 

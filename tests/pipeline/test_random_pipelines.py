@@ -13,8 +13,8 @@ from simulated_pipelines import full_memory, simulate_case
 from map_reduce import Options, ServerInterface
 from map_reduce.jobs.scheduling import stages
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.simulator import pool
-from map_reduce.testing.simulator.plan import JobFault, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster import pool
+from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan, with_restarts
 from simulation.jobs.mutants import STAGE_MUTANTS, mutated
 
 WAIT_S = 60

@@ -17,8 +17,8 @@ from simulated_pipelines import simulate_case
 
 from map_reduce.execution.calls import attempt, invocation
 from map_reduce.jobs.scheduling.call_shares import CallShares
-from map_reduce.testing.simulator import calls, pool
-from map_reduce.testing.simulator.plan import JobFault, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster import calls, pool
+from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan, with_restarts
 
 RECORDS, CONCURRENCY, RATE, WINDOW_S = 120, 12, 25, 2.0
 

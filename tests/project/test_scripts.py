@@ -17,24 +17,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPTS = (
-    "demo",
-    "test",
-    "check",
-    "bench",
-    "benchmark",
-    "lock",
-    "simulate",
-    "sanitize",
-    "wheels",
-    "test_containers",
-    "test_engines",
-    "test_browser",
-    "test_hadoop",
-    "test_up",
-)
-CONTAINER_SCRIPTS = (
-    *("batch_run", "batch_kill", "batch_scale", "batch_tail", "run_client", "run_container"),
+SCRIPTS = sorted(
+    str(path.relative_to(ROOT))
+    for path in (ROOT / "scripts").rglob("*")
+    if path.is_file() and "lib" not in path.relative_to(ROOT).parts
 )
 PIN = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)(?: ;.*)?$", re.MULTILINE)
 
@@ -72,7 +58,7 @@ def stand_in(folder: Path, name: str, text: str) -> Path:
 
 
 def lib(clone: Path, command: str, **env: str) -> subprocess.CompletedProcess[str]:
-    return run("bash", "-c", f'. "{clone}/scripts/lib.sh"; {command}', **env)
+    return run("bash", "-c", f'. "{clone}/scripts/lib/common.sh"; {command}', **env)
 
 
 @pytest.fixture
@@ -86,22 +72,27 @@ def prepared(clone: Path) -> Path:
     return clone
 
 
-@pytest.mark.parametrize(
-    "path", [*(f"scripts/{name}" for name in (*SCRIPTS, *CONTAINER_SCRIPTS)), ".ci/run"]
-)
+@pytest.mark.parametrize("path", [*SCRIPTS, ".ci/run"])
 def test_script_can_be_run_and_is_well_formed(path: str) -> None:
     assert os.access(ROOT / path, os.X_OK)
     assert run("bash", "-n", ROOT / path).stderr == ""
 
 
-@pytest.mark.parametrize("name", [*SCRIPTS, *CONTAINER_SCRIPTS])
-def test_help_prints_the_usage(name: str) -> None:
-    result = run(ROOT / "scripts" / name, "--help")
+@pytest.mark.parametrize("path", SCRIPTS)
+def test_help_prints_the_usage(path: str) -> None:
+    result = run(ROOT / path, "--help")
     assert result.returncode == 0
-    assert f"scripts/{name}" in result.stdout
+    assert path in result.stdout
 
 
-@pytest.mark.parametrize("name", ["demo", "check", "bench", "benchmark", "lock", "wheels"])
+def test_contributing_explains_every_script() -> None:
+    text = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+    assert [path for path in SCRIPTS if f"`{path}`" not in text] == []
+
+
+@pytest.mark.parametrize(
+    "name", ["demo", "check", "measure/word_count", "benchmark", "lock", "wheels"]
+)
 def test_unknown_argument_is_named(name: str) -> None:
     result = run(ROOT / "scripts" / name, "--nonsense")
     assert result.returncode == 1
@@ -156,7 +147,7 @@ def test_prepared_environment_is_left_alone(prepared: Path) -> None:
 
 
 def test_seeds_of_a_simulator_are_named_and_counted(prepared: Path) -> None:
-    command = prepared / "scripts/simulate", "--only", "jobs"
+    command = prepared / "scripts/suites/simulate", "--only", "jobs"
     result = run(*command, 3, 7, PYTHONPATH=str(ROOT))
     assert (result.returncode, result.stderr) == (0, "")
     first, *rest = result.stdout.splitlines()
@@ -182,7 +173,7 @@ def test_foreign_folder_is_not_deleted(clone: Path) -> None:
 def test_only_one_installs_at_a_time(clone: Path) -> None:
     """The second waits and says so; it goes on once the first has ended, however that ended."""
     take = f'FOUND_PYTHON="{sys.executable}"; take_lock; echo taken; '
-    source = f'. "{clone}/scripts/lib.sh"; '
+    source = f'. "{clone}/scripts/lib/common.sh"; '
     with subprocess.Popen(
         ["bash", "-c", source + take + "read -r _"],
         stdin=subprocess.PIPE,
@@ -232,7 +223,7 @@ def pins(name: str) -> dict[str, str]:
 
 
 ENGINES = {"distributed", "pyspark"}
-"""Large, and only in the environment of scripts/test_engines, which takes the newest."""
+"""Large, and only in the environment of scripts/suites/engines, which takes the newest."""
 
 UNPINNED = {"atheris", "gcp-storage-emulator", "gcsfs", "pip-audit", "setuptools"} | ENGINES
 """No script installs the first four (docs/decisions/0001); pip-compile leaves out setuptools."""
@@ -377,7 +368,7 @@ def test_an_engine_that_restarts_has_the_nodes_started_again(prepared: Path) -> 
     running.write_text(nodes)
     answers.touch()
     follow = (
-        f'cd "{prepared}"; . scripts/lib.sh; . scripts/containers.sh; '
+        f'cd "{prepared}"; . scripts/lib/common.sh; . scripts/lib/containers.sh; '
         "sleep() { command sleep 0.05; }; await_end server"
     )
     with subprocess.Popen(

@@ -47,7 +47,7 @@ LAYERS = [
     {"session"},
     {"engines"},
     {"client"},
-    {"deployment", "mrjob", "testing"},
+    {"ssh_setup", "mrjob", "testing"},
     {"cli", "simulation"},
     {"__init__", "__main__"},
 ]

@@ -1,4 +1,4 @@
-"""Input and results in HDFS, with Hadoop's own servers: ``scripts/test_hadoop`` fetches them."""
+"""Input and results in HDFS, with Hadoop's own servers: ``scripts/suites/hadoop`` fetches them."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from map_reduce.testing.simulator.plan import JobFault, JobPlan, draw_plan, with_restarts
-from map_reduce.testing.simulator.run import JobRun
+from map_reduce.testing.virtual_cluster.plan import JobFault, JobPlan, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster.run import JobRun
 from simulation.jobs.__main__ import main
 from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.mutants import MUTANTS, mutated

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.membership.__main__ import main
 from simulation.membership.healing import (
     bootstrap,

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import shrink
+from map_reduce.testing.virtual_cluster.plan import shrink
 from simulation.__main__ import main
 from simulation.ring import mutants
 from simulation.ring.plan import RingRunSettings, draw_plan

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.testing.simulator.plan import PlanEvent
-from map_reduce.testing.simulator.world import SECOND_US
+from map_reduce.testing.virtual_cluster.plan import PlanEvent
+from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
 from simulation.ring.run import perform_act
 from simulation.ring.trace import describe_state

@@ -1,6 +1,6 @@
 """Hadoop's own servers on this machine: a NameNode and a DataNode, without its scripts.
 
-Their classes are those that Spark 2.4 brings; ``scripts/test_hadoop`` fetches them.
+Their classes are those that Spark 2.4 brings; ``scripts/suites/hadoop`` fetches them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def missing() -> str:
     """Why the servers cannot be started; "" if they can."""
     if not shutil.which("java"):
         return "there is no Java"
-    return "" if any(JARS.glob("hadoop-hdfs-*.jar")) else "scripts/test_hadoop fetches Hadoop"
+    return "" if any(JARS.glob("hadoop-hdfs-*.jar")) else "scripts/suites/hadoop fetches Hadoop"
 
 
 def has_web() -> bool:

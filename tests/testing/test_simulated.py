@@ -13,7 +13,7 @@ from map_reduce.errors import FunctionError
 from map_reduce.execution.reduce import grouping
 from map_reduce.execution.shuffle.tables import PackedPairs
 from map_reduce.testing import sequential, simulate
-from map_reduce.testing.simulator.plan import draw_plan
+from map_reduce.testing.virtual_cluster.plan import draw_plan
 from simulation.jobs.mutants import mutated
 
 LINES = [f"a b{number % 3} c{number}" for number in range(40)]

@@ -1,0 +1,79 @@
+"""Asks the ring about its health, and tells it and this client who its nodes are."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.findings import Finding, diagnose_ring
+from map_reduce.client.cluster.ring_report import collect_ring_report
+from map_reduce.client.cluster.stop import send_admin_request
+from map_reduce.errors import ClusterError
+from map_reduce.messages import AcceptNodes
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import ClusterFile, write_cluster_file
+from map_reduce.ssh_setup.hosts import SshHost
+from map_reduce.ssh_setup.state import Deployment, node_certs_folder
+from map_reduce.util.user_folders import cluster_file_path
+
+POLL_S = 0.3
+
+TELL_INTERVAL_S = 5.0
+"""A wait that lasts longer shows its reason, and then each new reason."""
+
+RESTART_ADVICE = (
+    "map-reduce ring shows more; to restart a node, run map-reduce down HOST and map-reduce up HOST"
+)
+"""The usual advice is for nodes that were started by hand."""
+
+
+def await_health(
+    deployment: Deployment,
+    hosts: Sequence[SshHost],
+    wait_s: float,
+    show: Callable[[str], None],
+    *,
+    complete: bool,
+) -> list[str]:
+    """Wait until these hosts are a healthy ring; return the problems that remain.
+
+    Args:
+        complete: also wait for all copies, so that the ring can lose a node.
+    """
+    addresses = [Address(host.address, deployment.port) for host in hosts]
+    until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
+    while True:
+        try:
+            with open_cluster(str(addresses[0]), node_certs_folder(hosts[0])) as access:
+                report = collect_ring_report(access, addresses)
+        except ClusterError as error:
+            findings = [Finding("ring", "", str(error))]
+        else:
+            findings = diagnose_ring(report, len(hosts), complete=complete)
+        if not findings or time.monotonic() >= until_s:
+            return [*map(_describe, findings)]
+        if time.monotonic() >= tell_at_s and findings[0].description != told:
+            tell_at_s, told = time.monotonic() + TELL_INTERVAL_S, findings[0].description
+            show(f"still waiting: {told}")
+        time.sleep(POLL_S)
+
+
+def _describe(finding: Finding) -> str:
+    advice = RESTART_ADVICE if finding.word in ("ring", "nodes") else finding.advice
+    return "; ".join(filter(None, (finding.description, advice)))
+
+
+def accept_nodes(deployment: Deployment, host: SshHost) -> None:
+    """Tell the ring of this host to stop expecting nodes that are gone. Raises ClusterError."""
+    with open_cluster(deployment.node_address(host), node_certs_folder(host)) as access:
+        for member in access.members():
+            send_admin_request(access, member, AcceptNodes(), "ring --accept")
+
+
+def use_cluster(deployment: Deployment, certs: Path) -> None:
+    """Write the cluster file, through which scripts and commands find the nodes."""
+    addresses = tuple(map(deployment.node_address, deployment.hosts))
+    content = ClusterFile(deployment.cluster_id, addresses, 0, "", str(certs), "up")
+    write_cluster_file(content, cluster_file_path())

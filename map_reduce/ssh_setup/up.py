@@ -1,0 +1,266 @@
+"""Brings hosts to the state that the user has asked for, from whatever state they are in."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from map_reduce._version import VERSION
+from map_reduce.errors import ConfigError
+from map_reduce.messages.identifiers import Address
+from map_reduce.ssh_setup import planning
+from map_reduce.ssh_setup.agent import digest_files, find_closed, read_certificates
+from map_reduce.ssh_setup.fleet import Fleet
+from map_reduce.ssh_setup.hosts import HostError, SshHost, merge_hosts
+from map_reduce.ssh_setup.issuing import issue_certificates
+from map_reduce.ssh_setup.membership import accept_nodes, await_health, use_cluster
+from map_reduce.ssh_setup.planning import ClosedPort, HostPlan, HostPlatform, NodeSetup
+from map_reduce.ssh_setup.release import HostRelease, build_release
+from map_reduce.ssh_setup.requirements import read_requirements
+from map_reduce.ssh_setup.state import (
+    Deployment,
+    deployment_folder,
+    node_certs_folder,
+    read_deployment,
+    save_deployment,
+)
+
+
+def bring_up(
+    deployment: Deployment, named: Sequence[SshHost], wait_s: float, show: Callable[[str], None]
+) -> list[str]:
+    """Run a node on each known and each named host; return the problems that remain.
+
+    Raises:
+        ConfigError: there is no host, or the requirements or certificates cannot be read.
+    """
+    if not (hosts := merge_hosts(deployment.hosts, named)):
+        raise ConfigError("name the hosts, as in: map-reduce up alice@a alice@b alice@c")
+    if deployment.requirements:
+        read_requirements(Path(deployment.requirements))
+    with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
+        problems = Rollout(deployment, fleet, wait_s, show).run([host.name for host in named])
+        return [*fleet.describe_failures(), *problems]
+
+
+class Rollout:
+    """One run of ``up``. Each step works on the hosts that have passed the earlier ones."""
+
+    def __init__(
+        self, deployment: Deployment, fleet: Fleet, wait_s: float, show: Callable[[str], None]
+    ) -> None:
+        self._deployment, self._fleet = deployment, fleet
+        self._wait_s, self._show = wait_s, show
+        self._releases: dict[HostPlatform, HostRelease] = {}
+        self._plans: dict[str, HostPlan] = {}
+
+    def run(self, named: Sequence[str]) -> list[str]:
+        """Do all steps, and return the problems of the ring."""
+        fleet, known = self._fleet, {host.name for host in self._deployment.hosts}
+        fleet.connect()
+        self._check_addresses()
+        self._check_ports()
+        client_certs = issue_certificates((fleet.hosts[name] for name in fleet.usable), self._show)
+        self._prepare_all(known)
+        fleet.for_each([name for name in fleet.usable if self._plans[name].start], self._start)
+        if not fleet.running:
+            return ["no node is running"]
+        self._forget_replaced(named, added=len(fleet.running - known))
+        use_cluster(self._deployment, client_certs)
+        self._show("waiting until the ring is healthy")
+        if problems := self._restart_outdated():
+            return problems
+        is_whole = len(fleet.running) == len(self._deployment.hosts)
+        if problems := self._await_health(complete=is_whole):
+            return problems
+        if is_whole:  # the ring can still expect hosts that were replaced or removed
+            accept_nodes(self._deployment, self._running_hosts()[0])
+        count = len(fleet.running)
+        self._show(
+            f"{count} node{'s are' if count > 1 else ' is'} up, and scripts on this machine use "
+            f"this cluster{'' if count > 2 else '; it needs three nodes to survive a loss'}"
+        )
+        return []
+
+    def _check_addresses(self) -> None:
+        fleet, owners = self._fleet, dict[str, str]()
+        for name, host in fleet.hosts.items():
+            owner = owners.setdefault(host.address, name)
+            if name in fleet.failures:
+                continue
+            if owner != name:
+                text = f"has the address of {owner}, {host.address}; name each host once"
+                fleet.fail(name, HostError(f"{text}, or remove one with map-reduce down {owner}"))
+            elif len(fleet.hosts) > 1 and Address(host.address, 0).is_loopback:
+                text = f"other hosts cannot reach it at {host.address}"
+                fleet.fail(name, HostError(f"{text}; name its address, as in {name}=ADDRESS"))
+
+    def _check_ports(self) -> None:
+        """Leave out hosts that this machine or others cannot reach, before they harm the ring."""
+        fleet, ports = self._fleet, self._deployment.ports
+        closed: list[ClosedPort] = []
+
+        def try_from_here(name: str) -> None:
+            if name not in fleet.running:
+                fleet.request(name, "listen", ports=ports)
+            for address, port, why in find_closed((fleet.hosts[name].address, p) for p in ports):
+                raise HostError(
+                    f"port {port} of {address} is closed to this machine ({why}); allow the ports "
+                    f"{ports[0]} and {ports[1]} in its firewall, or name another address as in "
+                    f"{name}=ADDRESS; if only a jump host reaches it, run up and your scripts there"
+                )
+
+        def try_from_host(name: str) -> None:
+            others = {
+                fleet.hosts[other].address: other
+                for other in listening
+                if other != name and not {name, other} <= fleet.running
+            }
+            targets = [(address, port) for address in others for port in ports]
+            for address, port, why in fleet.request(name, "try_ports", targets=targets):
+                closed.append(ClosedPort(name, others[address], port, why))
+
+        fleet.for_each(fleet.usable, try_from_here)
+        listening = fleet.usable
+        fleet.for_each(listening, try_from_host)
+        for name, text in planning.blame_closed_ports(sorted(closed), fleet.running).items():
+            fleet.fail(name, HostError(text))
+
+    def _prepare_all(self, known: set[str]) -> None:
+        """Install what is missing, and remember the flags and the hosts that can be used."""
+        fleet, earlier = self._fleet, read_deployment()
+        with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
+            self._build_releases(Path(folder))
+            self._remember({*known, *fleet.usable})  # first, so that down finds all after Ctrl-C
+            fleet.for_each(fleet.usable, self._prepare)
+        if fleet.usable:
+            self._remember({*known, *fleet.usable})
+        else:  # nothing has changed, so the flags can still be corrected
+            save_deployment(earlier)
+
+    def _build_releases(self, folder: Path) -> None:
+        fleet, path = self._fleet, self._deployment.requirements
+        for platform in {fleet.facts[name].platform for name in fleet.usable}:
+            self._show(f"collecting the packages for {platform.machine}")
+            try:
+                release = self._releases[platform] = build_release(
+                    platform,
+                    Path(path) if path else None,
+                    Path(tempfile.mkdtemp(dir=folder)),
+                    deployment_folder() / "wheels",
+                )
+            except HostError as error:
+                names = [name for name in fleet.usable if fleet.facts[name].platform == platform]
+                if names == fleet.usable:
+                    raise ConfigError(f"{error}. No host has been changed") from error
+                for name in names:
+                    fleet.fail(name, error)
+            else:
+                for difference in release.differences:
+                    self._show(f"{difference}; change the requirements, or install them here too")
+
+    def _setup(self, name: str) -> NodeSetup:
+        facts = self._fleet.facts[name]
+        release = planning.choose_release(facts, self._releases[facts.platform].name)
+        return NodeSetup(release, self._deployment.environment)
+
+    def _prepare(self, name: str) -> None:
+        """Do all that does not disturb a running node."""
+        fleet, facts = self._fleet, self._fleet.facts[name]
+        release = self._releases[facts.platform]
+        certificates = read_certificates(node_certs_folder(fleet.hosts[name]))
+        setup = self._setup(name)
+        plan = planning.plan_host(facts, setup, digest_files(certificates))
+        self._plans[name] = plan
+        if plan.install:
+            if problem := planning.lack_of_room(facts, release.installed_bytes):
+                raise HostError(problem)
+            fleet.say(name, f"installing map-reduce {VERSION}")
+            if not fleet.request(name, "install", release.wheels, release=setup.release):
+                fleet.say(
+                    name,
+                    "has no compiled part, so jobs are slower there; install map-reduce here "
+                    "from a clone, and give the host a C compiler and Python's headers",
+                )
+        if plan.copy_certificates:
+            fleet.say(name, "copying certificates")
+            fleet.request(name, "write_certificates", certificates=certificates)
+        if not any(plan):
+            fleet.say(name, "is up to date")
+
+    def _remember(self, names: set[str]) -> None:
+        hosts = tuple(host for name, host in self._fleet.hosts.items() if name in names)
+        self._deployment = msgspec.structs.replace(self._deployment, hosts=hosts, is_up=True)
+        save_deployment(self._deployment)
+
+    def _forget_replaced(self, named: Sequence[str], added: int) -> None:
+        fleet = self._fleet
+        replaced = planning.choose_replaced(filter(fleet.is_lost, fleet.hosts), named, added)
+        for name in replaced:
+            fleet.say(name, "is lost, and a new host has replaced it")
+            del fleet.failures[name], fleet.hosts[name]
+        if replaced:
+            self._remember({host.name for host in self._deployment.hosts} - {*replaced})
+
+    def _start(self, name: str) -> None:
+        self._fleet.say(name, "starting its node")
+        self._start_with(name, setup := self._setup(name))
+        self._fleet.request(name, "remove_other_releases", release=setup.release)
+
+    def _start_with(self, name: str, setup: NodeSetup) -> None:
+        fleet, deployment = self._fleet, self._deployment
+        own = {
+            "MR_HOST": fleet.hosts[name].address,
+            "MR_PORT": str(deployment.ports[0]),
+            "MR_BULK_PORT": str(deployment.ports[1]),
+            "MR_CLUSTER_ID": deployment.cluster_id,
+        }
+        seeds = [
+            deployment.node_address(host)
+            for host in deployment.hosts
+            if host.name not in fleet.failures or host.name in fleet.running
+        ]
+        fleet.request(name, "start", setup=msgspec.to_builtins(setup), own=own, seeds=seeds)
+        fleet.running.add(name)
+        fleet.say(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
+
+    def _restart_outdated(self) -> list[str]:
+        """Restart one node at a time, each when the ring can do without it."""
+        fleet = self._fleet
+        outdated = [name for name in fleet.usable if self._plans[name].restart]
+        for done, name in enumerate(outdated):
+            problems = self._await_health(complete=True)
+            if not problems:
+                fleet.for_each([name], self._restart)
+            if problems or name in fleet.failures:
+                waiting = [name for name in outdated[done:] if name in fleet.running]
+                return [*problems, planning.describe_halt(outdated[:done], waiting)]
+        return []
+
+    def _restart(self, name: str) -> None:
+        self._fleet.say(name, "stopping its node for the upgrade")
+        self._fleet.request(name, "stop")
+        self._fleet.running.discard(name)
+        try:
+            self._start(name)
+        except HostError as error:
+            if (earlier := self._fleet.facts[name].running) and name not in self._fleet.running:
+                self._fleet.say(name, "going back to what it ran")
+                try:
+                    self._start_with(name, earlier)
+                except HostError as second:
+                    raise HostError(f"{error}; and it could not go back: {second}") from second
+            raise
+
+    def _running_hosts(self) -> list[SshHost]:
+        """Those that have failed come last: the ring is asked through the first."""
+        names = sorted(self._fleet.running, key=lambda name: (name in self._fleet.failures, name))
+        return [self._fleet.hosts[name] for name in names]
+
+    def _await_health(self, *, complete: bool) -> list[str]:
+        hosts = self._running_hosts()
+        return await_health(self._deployment, hosts, self._wait_s, self._show, complete=complete)

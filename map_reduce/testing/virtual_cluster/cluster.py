@@ -1,0 +1,95 @@
+"""Holds the state that all nodes of a simulated run share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.messages import AttemptId, BlockRef, DeleteStageData, JobSpec, names
+from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.records.record import Birth
+from map_reduce.testing.virtual_cluster.work import SimulatedWork
+from map_reduce.testing.virtual_cluster.world import VirtualProcess, World
+
+
+class SimulatedAttempt(msgspec.Struct):
+    """An attempt that has begun, for the judge."""
+
+    attempt: AttemptId
+    node: int
+    began_s: float
+    ended_s: float | None = None
+    failed: bool = False
+    rejected_sources: bool = False  # map outputs that it had
+    bounds: bytes | None = None  # of the partitions, as sent to a map
+    records: range = range(0)  # the records that a map kept in the end
+    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
+
+
+@dataclass
+class SimulatedCluster:
+    """The state that all nodes of a run share: the job, and notes about it."""
+
+    world: World
+    work: SimulatedWork
+    spec: Any = None
+    birth: Birth | None = None
+    listed: Callable[[], tuple[NodeSlots, ...]] = tuple
+    runs: list[SimulatedAttempt] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
+    on_store: Callable[[str], None] = lambda name: None  # called with the name of each new block
+    takeovers: int = 0
+    last_epoch: int = 0  # of any scheduler
+    heavy: bool = False  # attempts give back records that they have not begun
+    backups: bool = False  # slow tasks get a second attempt
+
+    def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
+        scheduler = self.create_scheduler(spec, **settings)
+        is_first_of_master = settings["timeline"] is None
+        self.takeovers += scheduler.epoch > 1 and is_first_of_master
+        self.last_epoch = max(self.last_epoch, scheduler.epoch)
+        return scheduler
+
+    def create_scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
+        return JobScheduler(spec, **settings)
+
+    def members(self) -> tuple[Member, ...]:
+        """Return the members of the ring; all nodes agree on them."""
+        return tuple(node.member for node in self.listed())
+
+    def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]:
+        """As in ``RingAround``, like the next two. The first node owns every place, and no block
+        is ever lost."""
+        yield from ()
+        return self.members()
+
+    def fetch_block(self, ref: BlockRef) -> VirtualProcess[bytes]:
+        yield from ()
+        return self.blocks[ref.name]
+
+    def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]:
+        yield from ()
+        self.on_store(name)
+        return self.hold(name, data)
+
+    def delete_stage_data(self, message: DeleteStageData) -> None:
+        """Delete all copies of the blocks at once, so that a message that comes too early shows."""
+        prefixes = tuple(names.stage_prefixes(message.job_id, message.shuffles, message.outputs))
+        for name in [name for name in self.blocks if name.startswith(prefixes)]:
+            del self.blocks[name]
+
+    def hold(self, name: str, data: bytes) -> BlockRef:
+        self.blocks[name] = data
+        return self.ref_of(name)
+
+    def ref_of(self, name: str) -> BlockRef:
+        return BlockRef(name, len(self.blocks[name]), b"")
+
+    def refs(self) -> tuple[BlockRef, ...]:
+        return tuple(map(self.ref_of, self.blocks))

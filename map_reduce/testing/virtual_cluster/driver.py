@@ -1,0 +1,167 @@
+"""Executes the effects of steps (``jobs/effects.py``, ``records/effects.py``) in virtual time."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from map_reduce.jobs.effects import (
+    AcquireLock,
+    FetchBlock,
+    PutFile,
+    StepEffect,
+    Steps,
+    StoreBlock,
+    ThreadGroup,
+)
+from map_reduce.messages import BlockRef
+from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
+from map_reduce.records.effects import (
+    ChangeRecord,
+    FindOwners,
+    FindReplicas,
+    FindSilentMembers,
+    ForgetRecord,
+    MoveRecord,
+    ProbeReplicas,
+    ReadRecord,
+    RecordSteps,
+)
+from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
+from map_reduce.testing.virtual_cluster.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
+from map_reduce.transport import Ask, translated
+from map_reduce.transport.effects import AskAll, Sleep
+
+T = TypeVar("T")
+
+LOCK_POLL_S = 0.001
+"""Pause between two checks whether another process has released a lock."""
+
+BACK_OFF_US = 5_000
+BACK_OFF_US_MAX = 500_000
+
+
+class RingServices(Protocol):
+    """What a driver needs of the ring: the owners of places, and blocks."""
+
+    def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]: ...
+
+    def fetch_block(self, ref: BlockRef) -> VirtualProcess[bytes]: ...
+
+    def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]: ...
+
+
+class VirtualDriver:
+    """The driver of one host; its processes end with the host.
+
+    Args:
+        timeout_s: limit for each request to replicas.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        proposer: Proposer,
+        ring: RingServices,
+        draws: RandomStream,
+        *,
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
+        self.proposer = proposer
+        self._host = host
+        self._ring = ring
+        self._draws = draws
+        self._timeout_s = timeout_s
+
+    def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
+        self._host.world.begin(self._host, self.carry_out(steps))
+
+    def finish(self, steps: Steps[T]) -> T:
+        """Run steps that yield no effect, because this call must not wait."""
+        try:
+            effect = next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        raise AssertionError(f"{effect} would have to wait")
+
+    def close(self) -> None:
+        """Do nothing: the node's processes end with it."""
+
+    def carry_out(self, steps: Steps[T] | RecordSteps[T]) -> VirtualProcess[T]:
+        return translated(steps, self._translate)
+
+    def _translate(self, effect: StepEffect) -> VirtualProcess[Any]:
+        proposer, ring = self.proposer, self._ring
+        match effect:
+            case ChangeRecord(record, change, within_s):
+                return (yield from self.settle(proposer.compare_and_set(record, change), within_s))
+            case ReadRecord(record, within_s):
+                return (yield from self.settle(proposer.read(record), within_s))
+            case MoveRecord(record, members, within_s):
+                return (yield from self.settle(proposer.reconfigure(record, members), within_s))
+            case ForgetRecord(record):
+                proposer.forget(record)
+            case AcquireLock(lock):
+                while not lock.acquire(blocking=False):
+                    yield Sleep(LOCK_POLL_S)
+            case Ask() | AskAll() | Sleep():
+                return (yield effect)
+            case FindOwners(place):
+                return (yield from ring.owners(place))
+            case FetchBlock(ref):
+                return (yield from ring.fetch_block(ref))
+            case StoreBlock(name, data):
+                return (yield from ring.store_block(name, data))
+            case PutFile(ref, path):
+                yield from ring.store_block(ref.name, Path(path).read_bytes())
+                Path(path).unlink()
+            case FindSilentMembers(record):
+                replicas = proposer.known(record).members
+                ask_all = {
+                    replica: GetRecord(record.name, replica.identity) for replica in replicas
+                }
+                replies = yield AskAll(ask_all, self._timeout_s)
+                return tuple(
+                    replica.address
+                    for replica in replicas
+                    if not isinstance(replies.get(replica), RecordHeld)
+                )
+            case FindReplicas(nodes):
+                answers = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
+                return {
+                    node: reply.replica
+                    for node, reply in answers.items()
+                    if isinstance(reply, ReplicaIs)
+                }
+            case ProbeReplicas(replicas):
+                seen = yield AskAll(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
+                return {
+                    replica: reply.replica if isinstance(reply, ReplicaIs) else None
+                    for replica, reply in seen.items()
+                }
+        return None
+
+    def settle(
+        self, procedure: RecordProcedure[T], within_s: float = float("inf")
+    ) -> VirtualProcess[T]:
+        """Run a procedure of the proposer. When the time is over, no more nodes are asked, as in a
+        real node (``records/service.py``)."""
+        until_s = self._host.world.now_s() + within_s
+        return translated(procedure, partial(self._ask_replicas, until_s))
+
+    def _ask_replicas(
+        self, until_s: float, effect: AskAll | BackOff
+    ) -> VirtualProcess[dict[Any, Any]]:
+        left_s = until_s - self._host.world.now_s()
+        if left_s <= 0:
+            return {}
+        if isinstance(effect, AskAll):
+            answers: dict[Any, Any]
+            answers = yield effect._replace(timeout_s=min(self._timeout_s, left_s))
+            return answers
+        most_us = min(BACK_OFF_US << min(effect.attempt, 10), BACK_OFF_US_MAX)
+        yield Sleep(min(self._draws.within(0, most_us) / 1_000_000, left_s))
+        return {}

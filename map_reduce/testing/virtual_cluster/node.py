@@ -1,0 +1,303 @@
+"""Assembles a simulated node from the parts of a real one.
+
+Masters, schedulers, journals, watchers, attempts and records run the code of a real node, in the
+world of ``world.py``. The worker processes (``pool.py``), the fetching of map outputs and the
+sending of batches are simulated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.jobs.effects import Steps
+from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
+from map_reduce.jobs.executor.output_store import OutputStore
+from map_reduce.jobs.executor.reporter import MasterContact
+from map_reduce.jobs.executor.restored import RestoredJobs
+from map_reduce.jobs.executor.shuffle import LostSource
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.context import MasterContext
+from map_reduce.jobs.master.leases import LeasePolicy
+from map_reduce.jobs.master.lookup import find_master
+from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.jobs.master.watcher import SpecificationStore
+from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.messages import (
+    OVER,
+    Answer,
+    Answers,
+    AttemptId,
+    DeleteStageData,
+    Done,
+    EndJob,
+    GetPiece,
+    Message,
+    NoBlock,
+    OrderAttempts,
+    Piece,
+    ReduceWork,
+    ReportAttempts,
+    StartAttempt,
+    names,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.records import Replica
+from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
+from map_reduce.records.paxos import Acceptor, Persist, Proposer
+from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
+from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
+from map_reduce.testing.virtual_cluster.driver import VirtualDriver
+from map_reduce.testing.virtual_cluster.pool import SimulatedPool
+from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
+from map_reduce.transport import Ask
+from map_reduce.transport.batching import AnswerCallback, Outbox
+from map_reduce.transport.effects import Sleep
+
+RESULT_TTL_S = 3600.0
+REPLICAS = 5
+
+ITEMS_MAX = 3
+"""The most items in a batch: few, so that even a small job has several batches."""
+
+SENDERS_MAX = 3
+
+
+class SimulatedFetcher:
+    """Checks that the map outputs exist; here they have no bytes."""
+
+    def find_functions_file(self, job_id: str) -> None: ...
+
+    def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
+        for source in order.work.sources if isinstance(order.work, ReduceWork) else ():
+            try:
+                yield Ask(source.node, GetPiece(source.name, 0, 0), (Piece,))
+            except MapReduceError as error:
+                raise LostSource(source, error) from error
+        return LocalInput()
+
+    def forget(self, attempt: AttemptId) -> None: ...
+
+    def stop(self, attempt: AttemptId) -> None: ...
+
+    def forget_job(self, job_id: str) -> None: ...
+
+    def forget_stages(self, job_id: str, stages: Iterable[int]) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class SimulatedDataFolder:
+    """What the jobs of a node keep over a restart: map outputs, and the log of attempts."""
+
+    def __init__(self) -> None:
+        self.store = MemoryBlockStore()
+        self._attempts: list[AttemptId] = []
+
+    def read(self) -> list[AttemptId]:
+        return list(self._attempts)
+
+    def add(self, attempt: AttemptId) -> None:
+        self._attempts.append(attempt)
+
+    def delete(self, job_id: str) -> None:
+        self._attempts = [attempt for attempt in self._attempts if attempt.job_id != job_id]
+
+    def outputs(self) -> list[str]:
+        made = (names.map_output(id_) for id_ in self._attempts if id_.phase == "map")
+        return [name for name in made if self.store.bytes_in_memory(name) is not None]
+
+
+class _Me(NamedTuple):
+    """The part of ``Peers`` that masters and attempts read."""
+
+    member: Member
+    allowance_s: float = 0.0
+
+
+class SimulatedJobService:
+    """The masters and attempts of one host.
+
+    Args:
+        nodes: returns the nodes of the ring, as this host sees them.
+        blocks: the specifications that this host holds.
+        folder: that of the host's previous life, if any.
+    """
+
+    def __init__(
+        self,
+        cluster: SimulatedCluster,
+        host: Host,
+        driver: VirtualDriver,
+        draws: RandomStream,
+        slots: int,
+        nodes: Callable[[], tuple[NodeSlots, ...]],
+        blocks: SpecificationStore,
+        folder: SimulatedDataFolder | None = None,
+    ) -> None:
+        assert host.sender is not None, "only a node has jobs"
+        self._cluster = cluster
+        self._host = host
+        self._driver = driver
+        self._has_ended = False
+        self.folder = folder = folder or SimulatedDataFolder()
+        self._store = folder.store
+        me, clock = _Me(host.sender), host.world
+        attempts = Executor(
+            me=me,
+            driver=driver,
+            fetching=lambda wanted: SimulatedFetcher(),
+            pool=SimulatedPool(cluster, host, draws, slots),
+            clock=clock,
+            outputs=OutputStore(self._store, lambda names, size_bytes: names[0]),
+            masters=MasterContact(
+                post=SimulatedBatchSender(host, ReportAttempts),
+                find_master=partial(find_master, REPLICAS),
+                is_over=lambda job_id: self._has_ended,
+            ),
+            settings=ExecutorSettings(attempts_max=8 * slots, give_up_s=JOB_UNKNOWN_S),
+            restored=RestoredJobs(folder.store, folder.outputs(), folder, clock.now_s),
+        )
+        context = MasterContext(
+            me=me,
+            clock=clock,
+            nodes=nodes,
+            alone=False,
+            orders=SimulatedBatchSender(host, OrderAttempts),
+            driver=driver,
+            lease_s=LEASE_S,
+            leases=LeasePolicy(LEASE_S),
+            attempts_max=3,
+            task_timeout_s=60.0,
+            backups=cluster.backups,
+            node_silence_s_max=TASKS_SILENT_S,
+            changes=ChangeListeners(),
+            scheduler=cluster.scheduler,
+        )
+        self.masters = MasterRegistry(context, blocks, result_ttl_s=RESULT_TTL_S)
+        self._handlers = JobHandlers(self.masters, attempts)
+        self._answers = self._handlers.answers()
+        first_s = draws.within(0, 250) / 1000
+        for work in self._handlers.rounds().values():
+            host.world.begin(host, self._repeat(work, first_s))
+
+    def handle(self, message: Any) -> Message | None:
+        """Answer a request about jobs or map outputs; return None for others."""
+        if isinstance(message, DeleteStageData):
+            self._cluster.delete_stage_data(message)
+        if (answer := self._answers.get(type(message))) is not None:
+            reply: Message = answer(message)
+            return reply
+        match message:
+            case EndJob(job_id, blocks):
+                self.end(job_id, blocks)
+                return Done()
+            case GetPiece(name):
+                return Piece(b"", 0) if self.has_output(name) else NoBlock(name)
+        return None
+
+    def has_output(self, name: str) -> bool:
+        return self._store.bytes_in_memory(name) is not None
+
+    def end(self, job_id: str, blocks: bool) -> None:
+        self._has_ended = True
+        self._handlers.end(job_id, blocks)
+
+    @property
+    def over(self) -> bool:
+        """Whether this node knows that the job has ended."""
+        return self._has_ended or self._epoch() == OVER
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node is the job's master, or about to become it."""
+        return self._epoch() > 0
+
+    def _epoch(self) -> int:
+        spec = self._cluster.spec
+        return 0 if spec is None else self.masters.epoch_of(spec.job_id)
+
+    def _repeat(self, work: PeriodicWork, first_s: float) -> VirtualProcess[None]:
+        yield Sleep(first_s)
+        while True:
+            yield from self._driver.carry_out(work.steps())
+            yield Sleep(work.pause_s())
+
+
+class SimulatedNode(Host):
+    """A node with a replica of records and with jobs. Its ring is not simulated.
+
+    Args:
+        before: the node's previous life, whose disk it has.
+    """
+
+    def __init__(
+        self,
+        cluster: SimulatedCluster,
+        number: int,
+        slots: int,
+        draws: RandomStream,
+        before: SimulatedNode | None = None,
+    ) -> None:
+        incarnation = 1 if before is None else before.member.incarnation + 1
+        self.member: Member = Member(cluster.world.addresses[number], incarnation)
+        super().__init__(cluster.world, number, self.member)
+        self.replica = Replica(self.member.address, 100 + number)
+        self._acceptor: Acceptor = Acceptor(self.replica) if before is None else before._acceptor
+        self.driver = VirtualDriver(self, Proposer(self.member), cluster, draws)
+        folder = None if before is None else before.jobs.folder
+        self.jobs: SimulatedJobService = SimulatedJobService(
+            cluster, self, self.driver, draws, slots, lambda: cluster.listed(), cluster, folder
+        )
+        self.masters = self.jobs.masters
+
+    def handle(self, message: Message, sender: Member | None) -> Message | None:
+        if (reply := self.jobs.handle(message)) is not None:
+            return reply
+        effects = self._acceptor.handle(message) or ()
+        return next((e.message for e in effects if not isinstance(e, Persist)), None)
+
+
+class SimulatedBatchSender:
+    """Sends the orders and reports of one life of a node in batches, as ``transport/peers.py``
+    does. Its processes end with the node."""
+
+    def __init__(self, host: Host, envelope: Callable[[tuple[Any, ...]], Message]) -> None:
+        self._host = host
+        self._envelope = envelope
+        self._outbox: Outbox[Address, tuple[Any, AnswerCallback]] = Outbox(
+            items_max=ITEMS_MAX, bytes_max=ITEMS_MAX, senders_max=SENDERS_MAX
+        )
+
+    def put(self, peer: Address, key: Hashable, item: Any, on_answer: AnswerCallback) -> None:
+        self._outbox.put(peer, key, (item, on_answer), 1)
+
+    def flush(self) -> None:
+        while self._outbox.wants_sender():
+            self._host.world.begin(self._host, self._send())
+
+    def has(self, peer: Address, key: Hashable) -> bool:
+        return self._outbox.has(peer, key)
+
+    def withdraw(self, peer: Address, key: Hashable) -> bool:
+        return self._outbox.withdraw(peer, key)
+
+    def close(self) -> None:
+        """Do nothing: the node's processes end with it."""
+
+    def _send(self) -> VirtualProcess[None]:
+        while (batch := self._outbox.take()) is not None:
+            message = self._envelope(tuple(item for item, _ in batch.items))
+            answers: Sequence[Answer | ClusterError]
+            try:
+                reply = yield Ask(batch.peer, message, (Answers,))
+                answers = reply.answers
+            except ClusterError as error:
+                answers = (error,) * len(batch.items)
+            for (_, on_answer), answer in zip(batch.items, answers, strict=True):
+                on_answer(answer)
+            self._outbox.done(batch.peer)

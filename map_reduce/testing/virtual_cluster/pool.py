@@ -1,0 +1,157 @@
+"""Simulates the worker processes of a node."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+
+from map_reduce.messages import (
+    Allowance,
+    AttemptId,
+    Failed,
+    MapOutput,
+    MapWork,
+    Rest,
+    Running,
+    StartAttempt,
+    WholeWork,
+)
+from map_reduce.testing.virtual_cluster.calls import make_calls
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
+from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
+from map_reduce.transport.effects import Sleep
+from map_reduce.workers.interface import Assignment, OutputData, matches
+
+WORK_MS = (40, 900)
+
+SHARE_MS = (20, 200)
+"""With heavy records, an attempt gives back its remaining records after this time."""
+
+RECORD_S = 0.05
+
+
+class SimulatedPool:
+    """The ``WorkerPool`` for one life of a node. The run decides what attempts do."""
+
+    def __init__(
+        self, cluster: SimulatedCluster, node: Host, draws: RandomStream, slots: int
+    ) -> None:
+        self.slots = slots
+        self._cluster = cluster
+        self._node = node
+        self._draws = draws
+        self._waiting: list[Assignment] = []
+        self._running: dict[AttemptId, SimulatedAttempt] = {}
+        self._last_calls_s: list[float | None] = []
+
+    def submit(self, task: Assignment) -> None:
+        self._waiting.append(task)
+        self._fill_slots()
+
+    def stop(self, job_id: str, *further: str | int) -> None:
+        self._waiting = [
+            assignment
+            for assignment in self._waiting
+            if not matches(assignment.order.attempt, job_id, *further)
+        ]
+        for attempt in [running for running in self._running if matches(running, job_id, *further)]:
+            del self._running[attempt]
+        self._fill_slots()
+
+    def withdraw(self, attempt: AttemptId) -> bool:
+        waiting = self._waiting
+        self._waiting = [task for task in waiting if task.order.attempt != attempt]
+        return len(self._waiting) < len(waiting)
+
+    def forget_outputs(self, prefixes: Sequence[str]) -> None:
+        """Do nothing: the node keeps the outputs."""
+
+    def running(self) -> tuple[Running, ...]:
+        return tuple(Running(attempt, 0, 0) for attempt in self._running)
+
+    def busy(self) -> int:
+        return len(self._running) + len(self._waiting)
+
+    def close(self) -> None:
+        """Do nothing: running attempts end with the node."""
+
+    def _fill_slots(self) -> None:
+        while self._waiting and len(self._running) < self.slots:
+            assignment = self._waiting.pop(0)
+            order = assignment.order
+            run = SimulatedAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
+            if isinstance(order.work, MapWork):
+                run.bounds = order.work.bounds
+            self._running[order.attempt] = run
+            self._cluster.runs.append(run)
+            self._cluster.world.begin(self._node, self._run(assignment, run))
+
+    def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
+        order, rest = yield from self._share(assignment, run)
+        if assignment.calls is not None:
+            yield from make_calls(
+                run,
+                assignment.calls,
+                self._draws,
+                self._cluster.world.now_s,
+                lambda: self._running.get(run.attempt) is run,
+                self._last_calls_s,
+            )
+            order = _without_waits(order)
+        outcome = self._cluster.work.outcome(order, self._node.number)
+        output: OutputData = None
+        if isinstance(outcome, MapOutput):
+            outcome = msgspec.structs.replace(outcome, rest=rest)
+            output = b"" if outcome.kept is None else None
+        yield Sleep(self._draws.within(*WORK_MS) / 1000)
+        if self._running.get(run.attempt) is run:  # otherwise it was stopped
+            del self._running[run.attempt]
+            run.ended_s, run.failed = self._cluster.world.now_s(), isinstance(outcome, Failed)
+            run.rejected_sources = isinstance(outcome, Failed) and bool(outcome.lost_sources)
+            assignment.ended(outcome, output)
+            self._fill_slots()
+
+    def _share(
+        self, assignment: Assignment, run: SimulatedAttempt
+    ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
+        """Return the work of the attempt, perhaps after it has given back some records."""
+        order, rest = assignment.order, None
+        work = order.work
+        if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
+            yield Sleep(self._draws.within(*SHARE_MS) / 1000)
+            if self._running.get(run.attempt) is run:
+                assignment.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))  # slow keys
+        if not isinstance(work, MapWork | WholeWork):
+            return order, None
+        if isinstance(work, WholeWork):
+            bounds = self._cluster.spec.bounds
+            mapping = MapWork(work.split, work.partitions, bounds, patience_s=work.patience_s)
+        else:
+            mapping = work
+        total = self._cluster.work.records(work.split)
+        end = total if mapping.last is None else min(mapping.last, total)
+        run.records = range(mapping.first, end)
+        gives_back = self._cluster.heavy and math.isfinite(work.patience_s)
+        while gives_back and len(run.records) > 1 and self._draws.chance(0.7):
+            yield Sleep(self._draws.within(*SHARE_MS) / 1000)
+            if self._running.get(run.attempt) is not run:
+                break
+            at = run.records[self._draws.within(1, len(run.records) - 1)]
+            known = self._draws.within(at, run.records.stop)
+            rest = Rest(at, known, 10 * (at - mapping.first), RECORD_S, 0.0)
+            run.records = range(mapping.first, at)
+            assignment.gave_back(rest)
+        if rest is None:
+            return order, None
+        mapping = msgspec.structs.replace(mapping, last=rest.first)
+        return msgspec.structs.replace(order, work=mapping), rest
+
+
+def _without_waits(order: StartAttempt) -> StartAttempt:
+    """Return the order for calls whose waits have passed in virtual time."""
+    work, replace = order.work, msgspec.structs.replace
+    assert isinstance(work, MapWork)
+    assert work.calls is not None
+    return replace(order, work=replace(work, calls=replace(work.calls, allowance=Allowance())))

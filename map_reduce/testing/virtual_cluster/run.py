@@ -1,0 +1,310 @@
+"""Runs one job under one plan of faults, and judges the outcome.
+
+A :class:`JobRun` checks these rules:
+
+J1  The scheduler's invariants hold, after each event of each master. Among them: nothing follows
+    from an output before it is in the ledger, the end is written before it is reported, and no slot
+    is free while a task waits. Only the project's own simulations check this.
+J2  The result is right: it has each piece of map output once, in the order of the splits. The
+    result of a user's job equals that of the sequential run.
+J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
+    time for each stage.
+J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
+    their output or attempt was lost with its node or, once in the whole job, for reduce attempts
+    that cannot use sums. (Cancelling stops attempts, even if the master dies before it has written
+    that down.)
+J5  All nodes learn that the job has ended.
+J6  Each map attempt, of any master, gets the bounds of the specification, so that all attempts of a
+    sorting job agree on the partition of each key.
+J7  If a node was asked to cancel the job, and lives, soon no more attempts begin, and the reported
+    end is either the cancellation or the result.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
+from map_reduce.messages import Done, OutputPart, names
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.records import RecordState
+from map_reduce.records.lease import Lease
+from map_reduce.records.record import Birth
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
+from map_reduce.testing.virtual_cluster.node import SimulatedNode
+from map_reduce.testing.virtual_cluster.plan import FAULTS_END_S, JobFault, JobPlan
+from map_reduce.testing.virtual_cluster.work import SimulatedWork
+from map_reduce.testing.virtual_cluster.world import (
+    SECOND_US,
+    Network,
+    RandomStream,
+    World,
+    silenced_log,
+)
+
+JOB_END_S_MAX = 60.0
+
+CANCEL_S_MAX = 1.5
+"""After this time the master knows that the job must end, if no fault happens."""
+
+RECOVERY_S = 8.0
+"""After this time another master is at work, after any fault."""
+
+LATENCY_US = (1_000, 30_000)
+
+NOTICED_S = 1.5
+"""After this time the other nodes' lists no longer contain a dead node."""
+
+
+class JobVerdict(NamedTuple):
+    """The outcome of a run."""
+
+    violation: str | None
+    events: int
+    seconds: float  # in virtual time
+    takeovers: int
+    attempts: int
+    digest: str  # of the trace
+    lines: tuple[str, ...] = ()  # of a readable trace
+
+
+class JobRun:
+    """One run of a job under a plan.
+
+    Args:
+        cluster: what the nodes share. ``simulation/jobs/checks.py`` has one that checks J1.
+    """
+
+    def __init__(
+        self,
+        plan: JobPlan,
+        work: SimulatedWork,
+        *,
+        readable: bool = False,
+        cluster: type[SimulatedCluster] = SimulatedCluster,
+    ) -> None:
+        self.plan = plan
+        draws = RandomStream(plan.seed, "job network")
+        self.network = Network(draws, delay_us=LATENCY_US, loss=plan.loss, doubling=plan.doubling)
+        addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
+        self.world = World(addresses, self.network, readable=readable)
+        self.cluster = cluster(
+            self.world,
+            work,
+            listed=self.listed,
+            blocks=work.blocks,
+            on_store=self._on_store,
+            heavy=plan.heavy,
+            backups=not plan.calm,
+        )
+        self.nodes = [
+            SimulatedNode(
+                self.cluster, number, plan.slots, RandomStream(plan.seed, f"node {number}")
+            )
+            for number in range(plan.nodes)
+        ]
+        for node in self.nodes:
+            self.world.place(node)
+        self.gone_s: dict[int, float] = {}
+        self.cancelled_s: float | None = None  # when a node agreed to cancel the job
+        self.scheduled: list[JobFault] = []  # with their times since the start
+        self._stage = 1  # the first one whose end no master has begun to write
+        self._restarting = 0  # nodes that are down and will return
+        self.judged = False  # after this there are no more faults
+        members = tuple(node.replica for node in self.nodes[:5])
+        self.cluster.birth = birth = Birth(b"about", b"nonce", members)
+        self.cluster.spec = work.spec(birth, plan)
+        self.specification = self.cluster.hold(
+            birth.name, msgspec.msgpack.encode(self.cluster.spec)
+        )
+        for node in self.nodes:
+            node.masters.watcher.changed(birth.name)
+
+    def listed(self) -> tuple[NodeSlots, ...]:
+        """Return the nodes, as all nodes see them: dead ones disappear after a while."""
+        return tuple(
+            NodeSlots(node.member, self.plan.slots)
+            for node in self.nodes
+            if node.up or self.world.now_s() < self.gone_s[node.number]
+        )
+
+    def run(self) -> JobVerdict:
+        plan, world = self.plan, self.world
+        self._schedule_faults(stage=0)
+        world.after(FAULTS_END_S + 7, self.network.heal)
+        if plan.submitted:
+            self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
+        stages = 1 if self.cluster.spec.plan is None else len(self.cluster.spec.plan.stages)
+        world.run((FAULTS_END_S + 7 + stages * JOB_END_S_MAX) * SECOND_US, self._is_over)
+        self.judged = True
+        self.network.heal()
+        return JobVerdict(
+            self._violation(),
+            world.trace.events,
+            world.now_s(),
+            self.cluster.takeovers,
+            len(self.cluster.runs),
+            world.trace.digest(),
+            tuple(world.trace.lines or ()),
+        )
+
+    def _schedule_faults(self, stage: int) -> None:
+        for act in self.plan.acts:
+            if act.stage == stage:
+                self.world.at(act.at_us, None, self._apply, act)
+                self.scheduled.append(replace(act, at_us=self.world.now_us + act.at_us))
+
+    def _on_store(self, name: str) -> None:
+        job_id, stage = self.cluster.spec.job_id, self._stage
+        epochs = range(1, self.cluster.last_epoch + 1)
+        if any(name == names.stage_end(job_id, epoch, stage) for epoch in epochs):
+            self._stage += 1
+            self._schedule_faults(stage)
+
+    def _apply(self, act: JobFault) -> None:
+        world, (number, *others) = self.world, act.nodes
+        node = self._master() if number < 0 else self.nodes[number]
+        if node is None or not node.up or self.judged:
+            return
+        if act.kind in ("crash", "vanish", "restart"):
+            node.up, node.vanished = False, act.kind == "vanish"
+            self.gone_s[node.number] = world.now_s() + NOTICED_S
+            world.after(NOTICED_S, self._notify_masters)
+            if act.kind == "restart":
+                self._restarting += 1
+                world.at(act.duration_us, None, self._restart, node)
+        elif act.kind == "cancel":
+            if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
+                self.cancelled_s = world.now_s()
+        elif act.kind == "pause":
+            node.pause(act.duration_us)
+        elif others != [node.number]:
+            self.network.part(node.number, *others)
+            world.at(act.duration_us, None, self.network.join, node.number, *others)
+
+    def _restart(self, before: SimulatedNode) -> None:
+        self._restarting -= 1
+        number = before.number
+        draws = RandomStream(self.plan.seed, f"node {number} after {before.member.incarnation}")
+        node = SimulatedNode(self.cluster, number, self.plan.slots, draws, before)
+        self.nodes[number] = node
+        self.world.place(node)
+        node.masters.watcher.changed(self.cluster.spec.job_id)
+        self._notify_masters()
+
+    def _master(self) -> SimulatedNode | None:
+        masters = [node for node in self.nodes if node.up and node.jobs.leads]
+        return masters[-1] if masters else None
+
+    def _notify_masters(self) -> None:
+        for node in self.nodes:
+            self.world.at(0, node, self._notify_master, node)
+
+    def _notify_master(self, node: SimulatedNode) -> None:
+        node.masters.nodes_changed(self.listed())
+
+    def _is_over(self) -> bool:
+        all_know = not self._restarting and all(n.jobs.over for n in self.nodes if n.up)
+        return bool(self.cluster.problems) or all_know
+
+    def _violation(self) -> str | None:
+        if self.cluster.problems:
+            return f"J1: {self.cluster.problems[0]}"
+        ending = self._ending()
+        if ending is None:
+            return f"J3: the job has not ended after {self.world.now_s():.0f} s"
+        if (problem := self._check_cancellation()) is not None:
+            return f"J7: {problem}"
+        if self.cancelled_s is not None and ending.progress.phase == "cancelled":
+            return None if self._is_over() else "J5: a node does not know that the job has ended"
+        if ending.failure is not None:
+            return f"J2: the job has failed: {ending.failure.message}"
+        if (problem := self.cluster.work.wrong(ending)) is not None:
+            return f"J2: {problem}"
+        if not self._is_over():
+            return "J5: a node does not know that the job has ended"
+        if (problem := self._check_bounds()) is not None:
+            return f"J6: {problem}"
+        only_masters_die = self.plan.calm and self.cancelled_s is None
+        if only_masters_die and (problem := self._check_repeated_work()) is not None:
+            return f"J4: {problem}"
+        return None
+
+    def _ending(self) -> JobEnd | None:
+        """Return the end of the job, as its record shows it to a new reader."""
+        endings: list[JobEnd | None] = []
+        node = next(node for node in self.nodes if node.up)
+        assert self.cluster.birth is not None
+        record = self.cluster.birth.record()
+
+        def on_read(state: RecordState | None, error: ClusterError | None) -> None:
+            payload = b"" if state is None else Lease.decode(state.value).payload
+            endings.append(JobState.decode(payload).ending if payload else None)
+
+        node.paused_until_us = 0
+        driver = node.driver
+        node.run(driver.settle(driver.proposer.read(record), JOB_END_S_MAX), on_read)
+        self.world.run(self.world.now_us + 30 * SECOND_US, lambda: bool(endings))
+        ending = endings[0] if endings else None
+        if ending is None:
+            return None
+        parts = ending.parts
+        if ending.parts_ref is not None:
+            parts = decode_parts(self.cluster.blocks[ending.parts_ref.name])
+        parts = tuple(map(self._with_bytes, parts))
+        return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
+
+    def _with_bytes(self, part: OutputPart) -> OutputPart:
+        """Return the part with its bytes, if they are in a block of the ring."""
+        if part.ref is None or part.ref.name not in self.cluster.blocks:
+            return part
+        data = self.cluster.blocks[part.ref.name]
+        return msgspec.structs.replace(part, inline=data, ref=None)
+
+    def _check_cancellation(self) -> str | None:
+        cancelled_s, acts = self.cancelled_s, self.scheduled
+        asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
+        if cancelled_s is None or not any(self.nodes[number].up for number in asked):
+            return None
+        ends_us = [act.at_us + act.duration_us for act in acts if act.kind != "cancel"]
+        recovered_s = max(ends_us) / SECOND_US + RECOVERY_S if ends_us else 0.0
+        last_s = max(cancelled_s, recovered_s) + CANCEL_S_MAX
+        late = [run for run in self.cluster.runs if run.began_s > last_s]
+        return f"cancelled at {cancelled_s:g} s, and {late[0].attempt} began" if late else None
+
+    def _check_bounds(self) -> str | None:
+        bounds = {run.bounds for run in self.cluster.runs if run.bounds is not None}
+        return (
+            f"maps had the bounds {sorted(bounds)}" if bounds - {self.cluster.spec.bounds} else None
+        )
+
+    def _check_repeated_work(self) -> str | None:
+        dead = {node.number for node in self.nodes if not node.up}
+        useless = len({run.attempt.epoch for run in self.cluster.runs if run.rejected_sources})
+        runs: dict[tuple[int, int, int], list[SimulatedAttempt]] = {}
+        for run in self.cluster.runs:
+            for record in run.records:
+                runs.setdefault((run.attempt.stage, run.attempt.task, record), []).append(run)
+        for (_, split, record), attempts in runs.items():
+            alive = [run for run in attempts if run.node not in dead and not run.failed]
+            if len(alive) > 1 + useless:
+                when = ", ".join(f"{r.attempt} in epoch {r.attempt.epoch}" for r in attempts)
+                return f"record {record} of split {split} was mapped again: {when}"
+        return None
+
+
+def run_job_plan(
+    plan: JobPlan,
+    work: SimulatedWork,
+    *,
+    readable: bool = False,
+    cluster: type[SimulatedCluster] = SimulatedCluster,
+) -> JobVerdict:
+    """Run the job under the plan, with the nodes' log silenced."""
+    with silenced_log():
+        return JobRun(plan, work, readable=readable, cluster=cluster).run()

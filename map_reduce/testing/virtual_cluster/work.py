@@ -1,0 +1,204 @@
+"""Computes the outcomes of attempts in a simulated run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import count
+from pathlib import Path
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from map_reduce.errors import ClusterError
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.batches import read_batches
+from map_reduce.execution.failures import to_failed_outcome
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.map.sort_sample import sample_bounds
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.memory import SpillGauge
+from map_reduce.jobs.scheduling.partitioning import partitions_for
+from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
+from map_reduce.messages import (
+    AttemptId,
+    BlockRef,
+    Functions,
+    JobSpec,
+    MapOutput,
+    MapWork,
+    Outcome,
+    OutputPart,
+    ReduceOutput,
+    ReduceWork,
+    Sampled,
+    SideInput,
+    Split,
+    StartAttempt,
+    WholeWork,
+    count_split_records,
+    get_split_block,
+    get_split_pieces,
+    names,
+)
+from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.records.record import Birth
+from map_reduce.testing.virtual_cluster.plan import JobPlan
+
+
+class SimulatedWork(Protocol):
+    """The work of one job in one run."""
+
+    blocks: dict[str, bytes]
+    """All blocks of the ring, which attempts read and write."""
+
+    def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
+        """Return the specification to submit."""
+
+    def records(self, split: Split) -> int:
+        """Return how many records of a split other attempts can take over; 0 if it cannot be
+        divided."""
+
+    def outcome(self, order: StartAttempt, node: int) -> Outcome:
+        """Return the outcome of an attempt whose map outputs are available."""
+
+    def wrong(self, ending: JobEnd) -> str | None:
+        """Return what is wrong with the result of a finished job, or None."""
+
+
+def make_job_spec(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSpec:
+    """Return a specification of a job with these splits and without functions."""
+    return JobSpec(
+        job_id=birth.name,
+        birth=birth.encode(),
+        name="a job",
+        functions=Functions(b"", None, b""),
+        combines=False,
+        splits=tuple(splits),
+        partitions=partitions_for(len(splits), plan.nodes * plan.slots, 0),
+        readers=(),
+        input_bytes=0,
+        python="",
+        submitted_at_s=0.0,
+        bounds=b"of the ranges of keys",
+    )
+
+
+class UserWork:
+    """Runs a user's functions with the code of worker processes, in this process and in no virtual
+    time. Each node loads its own copy of the functions, as its worker processes would, so nodes do
+    not share what a function stores in its globals.
+
+    Args:
+        load: unpickles a new copy of the functions, in the form that :func:`assemble_functions`
+            takes.
+        cut: returns the input, in about this many splits.
+        judge: returns what is wrong with the results (pickled parts, in order) and the counters.
+        folder: an empty folder for the files of attempts.
+        create_gauge: returns what decides when an attempt spills; None: the machine's memory does.
+    """
+
+    def __init__(
+        self,
+        load: Callable[[], tuple[Any, ...]],
+        cut: Callable[[int], Sequence[Split]],
+        judge: Callable[[list[bytes], dict[str, int]], str | None],
+        folder: Path,
+        create_gauge: Callable[[], SpillGauge] | None = None,
+    ) -> None:
+        self._load = load
+        self._cut = cut
+        self._judge = judge
+        self._folder = folder
+        self._loaded: dict[int, LoadedFunctions] = {}
+        self._numbers = count()
+        self._outputs: dict[str, Path] = {}
+        self._create_gauge = create_gauge
+        self.blocks: dict[str, bytes] = {}
+
+    def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
+        splits = self._cut(plan.splits)
+        spec = make_job_spec(birth, plan, splits)
+        functions = assemble_functions(*self._load())
+        sampled = Sampled(b"", 0)
+        if functions.sorts and splits:
+            batches = read_batches(splits[len(splits) // 2], None)
+            sampled = sample_bounds([batches], functions, spec.partitions)
+        if functions.sorts:
+            spec = replace(spec, partitions=sampled.bounds + 1)
+        return replace(spec, bounds=sampled.pickled)
+
+    def records(self, split: Split) -> int:
+        return count_split_records(split) or 0
+
+    def outcome(self, order: StartAttempt, node: int) -> Outcome:
+        if node not in self._loaded:
+            self._loaded[node] = assemble_functions(*self._load())
+        functions, attempt = self._loaded[node], order.attempt
+        try:
+            local = self._local(order)
+        except ClusterError as error:
+            return to_failed_outcome(error, attempt, f"node {node}")
+        output = self._new_path()
+        gauge = None if self._create_gauge is None else self._create_gauge()
+        outcome, path = run_attempt(
+            order, local, output, ProgressTracker(), functions, f"node {node}", gauge
+        )
+        if isinstance(outcome, ReduceOutput):
+            return replace(outcome, part=self._store(attempt, outcome.part, path))
+        if not isinstance(outcome, MapOutput):
+            return outcome
+        if outcome.kept is not None:
+            part = self._store(attempt, outcome.kept.part, path)
+            return replace(outcome, kept=replace(outcome.kept, part=part))
+        self._outputs[names.map_output(attempt)] = output
+        return replace(outcome, name=names.map_output(attempt))
+
+    def _new_path(self) -> Path:
+        return self._folder / str(next(self._numbers))
+
+    def _store(self, attempt: AttemptId, part: OutputPart, path: Path | None) -> OutputPart:
+        """Move a part that was written to a file into a block."""
+        if part.ref is None or path is None:
+            return part
+        name = names.result(attempt)
+        self.blocks[name] = path.read_bytes()
+        path.unlink()
+        return replace(part, ref=replace(part.ref, name=name))
+
+    def _local(self, order: StartAttempt) -> LocalInput:
+        """Return the files with an attempt's input. Raises ClusterError if a block was deleted."""
+        work = order.work
+        local = LocalInput(side_inputs=tuple(map(self._fetch_side_input, order.side_inputs)))
+        if isinstance(work, ReduceWork):
+            sources = (
+                LocalSource(self._outputs[source.name], source.offset, source.length_bytes)
+                for source in work.sources
+            )
+            return local._replace(sources=tuple(sources))
+        if isinstance(work, MapWork) and (pieces := get_split_pieces(work.split)):
+            data = (piece if isinstance(piece, bytes) else self._read(piece) for piece in pieces)
+            return local._replace(split=self._write(b"".join(data)))
+        if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):
+            return local._replace(split=self._write(self._read(block)))
+        return local
+
+    def _fetch_side_input(self, side: SideInput) -> Path:
+        end = StageEnd.decode(self._read(side.end))
+        parts = end.samples if side.is_sample else end.parts
+        return self._write(b"".join(map(self._read_part, parts)))
+
+    def _read_part(self, part: OutputPart) -> bytes:
+        return part.inline if part.ref is None else self._read(part.ref)
+
+    def _read(self, ref: BlockRef) -> bytes:
+        if ref.name not in self.blocks:
+            raise ClusterError(f"the block {ref.name} was deleted")
+        return self.blocks[ref.name]
+
+    def _write(self, data: bytes) -> Path:
+        path = self._new_path()
+        path.write_bytes(data)
+        return path
+
+    def wrong(self, ending: JobEnd) -> str | None:
+        return self._judge([*map(self._read_part, ending.parts)], dict(ending.tally.counters))

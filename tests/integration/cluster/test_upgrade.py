@@ -1,0 +1,181 @@
+"""Nodes of 0.1.0, by that version's own code, of this one, and of one that is yet to come."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from map_reduce._version import VERSION
+from map_reduce.client.server_interface import ServerInterface
+
+ROOT = Path(__file__).resolve().parents[3]
+RELEASE = "0e30224"
+
+SUBMIT = """
+import sys
+from map_reduce.client.server_interface import ServerInterface
+
+server = ServerInterface(sys.argv[1], quiet=True)
+job = server.startup(
+    ["b a", "b"], lambda n, line: [(word, 1) for word in line.split()], lambda word, ones: sum(ones)
+)
+job.wait()
+print(job.id)
+"""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The code of 0.1.0."""
+    done = subprocess.run(["git", "archive", RELEASE, "map_reduce"], cwd=ROOT, capture_output=True)
+    if done.returncode:
+        pytest.skip(f"this clone has no commit {RELEASE}: {done.stderr.decode()}")
+    folder = tmp_path_factory.mktemp("released")
+    subprocess.run(["tar", "-x", "-C", folder], input=done.stdout, check=True)
+    return folder
+
+
+def python(code: Path, *arguments: str) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [sys.executable, *arguments],
+        cwd=code,
+        env={**os.environ, "PYTHONPATH": str(code)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def output(code: Path, *arguments: str) -> tuple[str, int]:
+    """What a program prints, and its exit status."""
+    process = python(code, *arguments)
+    return process.communicate(timeout=100)[0], process.returncode
+
+
+@contextmanager
+def node(code: Path, *options: str) -> Iterator[str]:
+    """A node, until the end of the block; its address."""
+    process = python(code, "-m", "map_reduce", "node", "--port", "0", *options)
+    assert process.stdout is not None
+    try:
+        printed = process.stdout.readline().split()
+        assert printed[2:4] == ["is", "up"], printed
+        yield printed[1]
+    finally:
+        process.send_signal(signal.SIGTERM)
+        process.communicate(timeout=60)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: Path) -> None:
+    for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, "4")):
+        with node(there) as address:
+            for command in (("node", "--join", address), ("status", "--address", address)):
+                printed, status = output(here, "-m", "map_reduce", *command)
+                assert status == 1
+                assert f"speaks map-reduce/{theirs}" in printed
+                assert "version" in printed
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_data_folder_of_0_1_0_is_taken_over(released: Path, tmp_path: Path) -> None:
+    data = ("--data-folder", str(tmp_path / "data"))
+    with node(released, *data) as address:
+        printed, status = output(released, "-c", SUBMIT, address)
+        assert status == 0, printed
+    with node(ROOT, *data) as address:
+        fetch = ("fetch", printed.strip(), "--json", "--address", address)
+        results, status = output(ROOT, "-m", "map_reduce", *fetch)
+    assert (sorted(results.splitlines()), status) == (['["a", 1]', '["b", 2]'], 0)
+
+
+LATER = "9.9.9"
+NODES = 4
+
+
+KINDS = {"ClientRequest", "NodeRequest", "Response"}
+
+
+@pytest.fixture(scope="module")
+def later(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The code of a later version: this one, with a field more in each message."""
+    folder = tmp_path_factory.mktemp("later")
+    shutil.copytree(
+        ROOT / "map_reduce", folder / "map_reduce", ignore=shutil.ignore_patterns("__pycache__")
+    )
+    version = folder / "map_reduce/_version.py"
+    version.write_text(f"{version.read_text()}\nVERSION = {LATER!r}\n")
+    changed = 0
+    for path in (folder / "map_reduce/messages").glob("*.py"):
+        lines = path.read_text().splitlines()
+        for node in reversed(ast.parse("\n".join(lines)).body):
+            if isinstance(node, ast.ClassDef) and {*map(ast.unparse, node.bases)} & KINDS:
+                lines.insert(node.end_lineno or 0, f"    added_later: str = {LATER!r}")
+                changed += 1
+        path.write_text("\n".join([*lines, ""]))
+    assert changed > 50
+    return folder
+
+
+def versions(address: str) -> list[str]:
+    printed, _ = output(ROOT, "-m", "map_reduce", "status", "--json", "--address", address)
+    return sorted(each["version"] for each in json.loads(printed)["nodes"])
+
+
+def slow(number: int, item: int) -> list[tuple[int, int]]:
+    import threading
+
+    threading.Event().wait(0.05)
+    return [(item % 3, item)]
+
+
+def total(key: int, values: list[int]) -> int:
+    return sum(values)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_path: Path) -> None:
+    with ExitStack() as rest:
+        nodes: list[tuple[ExitStack, str]] = []
+
+        def start(code: Path, number: int) -> None:
+            here = rest.enter_context(ExitStack())
+            joins = [part for _, other in nodes for part in ("--join", other)]
+            data = ("--data-folder", str(tmp_path / str(number)))
+            nodes.append((here, here.enter_context(node(code, *data, *joins))))
+
+        for number in range(NODES):
+            start(later if number >= NODES // 2 else ROOT, number)
+        (_, old), *_, (_, new) = nodes
+        assert versions(new) == [VERSION, VERSION, LATER, LATER]
+        jobs = []
+        for code, address in ((ROOT, new), (later, old)):
+            printed, status = output(code, "-c", SUBMIT, address)
+            assert status == 0, printed
+            jobs.append(printed.strip())
+        with ServerInterface(new, quiet=True) as server:
+            for number in range(NODES // 2):
+                job = server.startup(range(300), slow, total)
+                before, _ = nodes.pop(0)
+                before.close()
+                start(later, number)
+                ring = ("ring", "--nodes", str(NODES), "--wait", "100", "--address", new)
+                printed, status = output(ROOT, "-m", "map_reduce", *ring)
+                assert status == 0, printed
+                assert job.result(100) == {key: sum(range(key, 300, 3)) for key in range(3)}
+            for ended in jobs:
+                assert server.attach(ended).result(100) == {"a": 1, "b": 2}
+        assert versions(new) == [LATER] * NODES

@@ -1,0 +1,176 @@
+"""Each kind of input works in every way that inputs are used. A new kind needs a sample here; what
+else it lacks is told then."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from input_samples import SAMPLES, Sample
+from names_of_records import names, names_but_one, places
+
+from map_reduce import Csv, Files, Options, ServerInterface, origin, reducers
+from map_reduce.cli import entry_point
+from map_reduce.client import server_interface
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.flags import files_from_flags
+from map_reduce.client.inputs.key_sampling import sample_file_lines
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import ConfigError
+from map_reduce.execution.batches import read_batches
+from map_reduce.messages import BlockRef, BlockText, Split
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(params=[pytest.param(sample, id=name) for name, sample in SAMPLES.items()])
+def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Sample:
+    found: Sample = request.param
+    for name in ("a", "b"):
+        (tmp_path / name).write_bytes(found.of(["ann", "bob", "bad"]))
+    return found
+
+
+EXPECTED = {name: ["a", "b"] for name in ("ann", "bob", "bad")}
+
+
+def test_a_job_over_files(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
+    files = sample.files(tmp_path / "*")
+    job = server.startup(files, names, places, sort=True)
+    assert list(job.result().items()) == sorted(EXPECTED.items())
+    assert "estimated" in str(server.explain(files, names, places))
+
+
+def test_stored_and_among_others(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
+    with server.dataset(sample.files(tmp_path / "a")) as stored:
+        inputs = [stored, sample.files(tmp_path / "b")]
+        assert server.startup(inputs, names, places, sort=True).result() == EXPECTED
+
+
+def test_bad_records_are_left_out(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
+    files, allowed = sample.files(tmp_path / "*"), Options(on_bad_record="skip:2")
+    job = server.startup(files, names_but_one, places, options=allowed)
+    assert job.result() == ({} if sample.is_whole else {"ann": ["a", "b"], "bob": ["a", "b"]})
+    assert sorted(bad.where.rpartition(" of ")[2] for bad in job.skipped) == [
+        str(tmp_path / name) for name in ("a", "b")
+    ]
+    for where, _, error in job.skipped:  # both tell the same place
+        number = int(error.split("number ")[1].split()[0])
+        shown = number + 1 if where.startswith("line ") else number  # as an editor counts lines
+    assert f" {shown} of " in where or where.startswith(str(tmp_path))
+
+
+MANY = [f"name{number}" for number in range(1000)]
+
+
+def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]]:
+    """As map gets them; of batches the rows."""
+    from pyarrow import RecordBatch
+
+    found: list[tuple[Any, Any]] = []
+    for split, block in splits:
+        for batch in read_batches(split, block):
+            for key, value in zip(batch.keys, batch.values, strict=True):
+                if isinstance(value, RecordBatch):
+                    found += enumerate(value.to_pylist(), key)
+                else:
+                    found.append((key, value))
+    return found
+
+
+def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
+    """As nodes get them that do not see the files."""
+    for number, block in enumerate(file_splits.read_file_blocks(files, 1)):
+        assert isinstance(block, file_splits.TextBlock)
+        path = folder / f"block{number}"
+        path.write_bytes(block.data)
+        ref = BlockRef(path.name, len(block.data), b"")
+        yield BlockText(ref, block.path, block.start, block.first_line, block.format), path
+
+
+def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its records are the same whether it is read as a whole, in parts, or from the ring."""
+    path = tmp_path / "large"
+    path.write_bytes(sample.of(MANY))
+    source = describe_input(sample.files(path))
+    assert isinstance(source, FileInput)
+    expected = records((split, None) for split in file_splits.plan_file_splits(source, 1).splits)
+    assert all(name in str(expected) for name in MANY)
+    for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
+        monkeypatch.setattr(file_splits, name, path.stat().st_size // 3)
+    splits = file_splits.plan_file_splits(source, 1).splits
+    assert len(splits) == (3 if sample.is_cut else 1)
+    assert records((split, None) for split in splits) == expected
+    assert records(sent(source, tmp_path)) == expected
+    assert sample_file_lines(source)[0].count > 0
+
+
+def test_on_the_command_line(
+    server: ServerInterface,
+    sample: Sample,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    (tmp_path / "jobs.py").write_text(
+        "def names(key, value):\n"
+        "    text = value.decode() if isinstance(value, bytes) else str(value)\n"
+        "    return [(name, 1) for name in ('ann', 'bob', 'bad') if name in text]\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(server_interface, "ServerInterface", lambda *_, **__: nullcontext(server))
+    functions = ("--map", "jobs.py:names", "--reduce", "sum", "--json", "--sort")
+    how = ("--input-format", sample.input_format, *sample.flags)
+    assert entry_point.main(["run", "a", "b", *how, *functions]) == 0
+    found = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert found == [["ann", 2], ["bad", 2], ["bob", 2]]
+
+
+def test_flags_belong_to_formats() -> None:
+    given = {"header": "city, amount", "skip_lines": 2, "escape": "\\", "quotes": None}
+    assert files_from_flags("csv", ["a"], None, given) == Csv(
+        "a", header=["city", "amount"], skip_lines=2, escape="\\"
+    )
+    with pytest.raises(ConfigError, match="--skip-lines is not for --input-format jsonl"):
+        files_from_flags("jsonl", ["a"], "utf-8", {"skip_lines": 2, "begin": None})
+
+
+def test_a_data_frame(server: ServerInterface) -> None:
+    import pandas
+
+    frame = pandas.DataFrame({"name": ["ann", "bob", "bad"] * 1000, "x": range(3000)})
+
+    def name(row_number: int, row: dict[str, Any]) -> list[tuple[str, int]]:
+        assert origin().number == row_number == row["x"]
+        return [(row["name"], 1)]
+
+    expected = {"ann": 1000, "bad": 1000, "bob": 1000}
+    found = server.startup(frame, name, reducers.sum, sort=True).result()
+    assert list(found.items()) == list(expected.items())
+    with server.dataset(frame) as stored:
+        assert server.startup([stored], name, reducers.sum).result() == expected
+    assert "3,000 items" in str(server.explain(frame, name, reducers.sum))
+
+
+def test_several_inputs_with_options_of_their_own(server: ServerInterface, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("city;amount\nRome;1\n")
+    (tmp_path / "b.csv").write_text("Rome:2\n")
+    (tmp_path / "c.txt").write_bytes("Rome\n".encode("utf-16-le"))
+    several = [
+        Csv(tmp_path / "a.csv"),
+        Csv(tmp_path / "b.csv", separator=":", header=["city", "amount"]),
+        Files(tmp_path / "c.txt", encoding="utf-16-le"),
+    ]
+
+    def amount(number: int, row: Any) -> list[tuple[str, int]]:
+        return [(row, 4) if isinstance(row, str) else (row["city"], int(row["amount"]))]
+
+    assert server.startup(several, amount, reducers.sum).result() == {"Rome": 7}
+    assert "3" in str(server.explain(several, amount, reducers.sum))

@@ -1,0 +1,91 @@
+"""Kubernetes and systemd start nodes with settings that these know, and that fit each other."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from map_reduce.cli.parser import build_parser
+from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.server.serve import stop_s_max
+
+FOLDER = Path(__file__).parents[2] / "deploy"
+OTHER_VARIABLES = {"POD_NAME", "MR_LOG_FORMAT", "MR_LOG_LEVEL"}
+SETTINGS = {
+    setting.metadata["variable"]
+    for config in (ClusterConfig, NodeConfig)
+    for setting in dataclasses.fields(config)
+}
+
+
+@pytest.fixture(scope="module")
+def nodes() -> dict[str, Any]:
+    documents = yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text())
+    return next(document["spec"] for document in documents if document["kind"] == "StatefulSet")
+
+
+def test_nodes_know_their_settings_and_each_other(nodes: dict[str, Any]) -> None:
+    (container,) = nodes["template"]["spec"]["containers"]
+    environment = {entry["name"]: entry.get("value", "") for entry in container["env"]}
+    assert environment.keys() - OTHER_VARIABLES <= SETTINGS
+
+    ClusterConfig.from_environment(environment)
+    config = NodeConfig.from_environment(environment)
+    pods = [f"map-reduce-{number}" for number in range(nodes["replicas"])]
+    hosts = {config.host.replace("$(POD_NAME)", pod) for pod in pods}
+    joined = {text.removeprefix("--join=") for text in container["args"] if "--join=" in text}
+    assert len(joined) >= 3
+    assert joined <= {f"{host}:9000" for host in hosts}
+
+
+def test_workers_together_stay_below_the_limit_of_memory(nodes: dict[str, Any]) -> None:
+    (container,) = nodes["template"]["spec"]["containers"]
+    environment = {entry["name"]: entry.get("value", "") for entry in container["env"]}
+    limits = container["resources"]["limits"]
+    memory_mb = int(limits["memory"].removesuffix("Gi")) * 1024
+    workers = int(limits["cpu"])
+    assert workers * NodeConfig.from_environment(environment).worker_memory_mb_max < memory_mb
+
+
+def test_nodes_end_by_themselves_before_a_supervisor_kills_them(nodes: dict[str, Any]) -> None:
+    root = FOLDER.parent
+    given_s = [nodes["template"]["spec"]["terminationGracePeriodSeconds"]]
+    for file, setting in (
+        ("deploy/map-reduce.service", r"TimeoutStopSec=(\d+)"),
+        ("compose.yaml", r"stop_grace_period: (\d+)s"),
+        ("scripts/lib/containers.sh", r"\nSTOP_S_MAX=(\d+)"),
+    ):
+        matches = re.findall(setting, (root / file).read_text())
+        assert matches, file
+        given_s += map(int, matches)
+    assert min(given_s) >= stop_s_max(NodeConfig()) + 3
+
+
+def test_an_image_that_was_loaded_into_the_cluster_is_used(nodes: dict[str, Any]) -> None:
+    """By default, Kubernetes looks for an image without a version in a registry."""
+    (container,) = nodes["template"]["spec"]["containers"]
+    assert ":" in container["image"] or container["imagePullPolicy"] == "IfNotPresent"
+
+
+def test_the_service_and_its_installation_name_the_same_places() -> None:
+    steps, unit = (FOLDER / "map-reduce.service").read_text().split("[Unit]")
+    variables = dict(re.findall(r"\b(MR_\w+)=(\S+)", steps + unit))
+    assert variables.keys() - OTHER_VARIABLES <= SETTINGS
+    config = NodeConfig.from_environment(variables)
+    assert f"-m 700 {config.certs_folder}\n" in steps
+    assert f"--home-dir {config.data_folder} " in steps
+
+    lines = dict(re.findall(r"^(\w+)=(.+)$", unit, re.MULTILINE))
+    assert lines["EnvironmentFile"] in steps
+    assert steps.count(f" {lines['User']}\n") == 1, "useradd makes this user"
+    options = re.findall(r"NODE_OPTIONS=(.+)", steps)[0]
+    _, *arguments = shlex.split(lines["ExecStart"].replace("$NODE_OPTIONS", options))
+    node = build_parser().parse_args(arguments)
+    assert node.found
+    assert f"{config.host}:{config.port}" in node.join

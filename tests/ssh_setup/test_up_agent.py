@@ -1,0 +1,93 @@
+"""The agent of ``up``, in a process of this machine: a shell takes the place of ssh."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from map_reduce.ssh_setup.agent import OWNER_VARIABLE
+from map_reduce.ssh_setup.fleet import Fleet
+from map_reduce.ssh_setup.hosts import HostError, SshHost
+from map_reduce.ssh_setup.state import Deployment
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="hosts run Linux")
+
+NO_SSH = ("sh", "-c", 'for last do :; done; exec sh -c "$last"', "ssh")
+
+SLOW_TO_STOP = """
+import signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("up", flush=True)
+for _ in range(2):
+    signal.sigwait([signal.SIGTERM])
+    print("told", flush=True)
+"""
+
+
+@pytest.fixture
+def connect(tmp_path):
+    """Begin a command for one host."""
+    usual = Deployment(ssh=NO_SSH, python=sys.executable, folder=str(tmp_path))
+    with contextlib.ExitStack() as closers:
+
+        def connect(name="a", deployment=usual):
+            fleet = Fleet(deployment, [SshHost(name, "127.0.0.1")], print)
+            closers.callback(fleet.close)
+            fleet.connect()
+            return fleet
+
+        yield connect
+
+
+def test_a_command_ends_the_earlier_agent_of_its_host_only(connect):
+    earlier, other = connect("a"), connect("b")
+    connect("a")
+    assert other.request("b", "try_ports", targets=[]) == []
+    with pytest.raises(HostError):
+        earlier.request("a", "try_ports", targets=[])
+
+
+def test_a_node_that_was_told_to_stop_is_awaited_and_not_taken_for_running(connect):
+    first = connect()
+    folder = Path(first.facts["a"].folder)
+    folder.mkdir(parents=True)
+    environment = {**os.environ, OWNER_VARIABLE: str(folder)}
+    command = [sys.executable, "-c", SLOW_TO_STOP]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert node.stdout.readline() == "up\n"
+            setup = {"release": "old", "environment": {}}
+            (folder / "node.json").write_text(json.dumps({"pid": node.pid, "setup": setup}))
+            interrupted = connect()
+            assert interrupted.running == {"a"}
+            interrupted._connections["a"]._send('["stop", {}]', ())
+            assert node.stdout.readline() == "told\n"
+
+            again = connect()
+            assert not again.running
+            again.request("a", "listen", ports=[])
+            assert node.wait(60) == 0
+        finally:
+            node.kill()
+
+
+def test_a_release_whose_packages_were_changed_does_not_count(connect):
+    release = Path(connect().facts["a"].folder) / "releases" / "one"
+    package = release / "lib" / "python3" / "site-packages" / "tool-1.dist-info"
+    package.mkdir(parents=True)
+    (release / "bin").mkdir()
+    (release / "bin" / "python").touch()
+    (release / "complete").write_text(package.name)
+    assert connect().facts["a"].releases == ("one",)
+    package.rename(package.with_name("tool-2.dist-info"))
+    assert connect().facts["a"].releases == ()
+
+
+def test_the_words_of_a_shell_that_refuses_are_passed_on(connect):
+    refusing = Deployment(ssh=("sh", "-c", "echo This account is closed; exit 1"))
+    (message,) = connect(deployment=refusing).describe_failures()
+    assert "This account is closed" in message
