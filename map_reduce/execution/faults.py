@@ -174,13 +174,12 @@ def _related_errors(error: BaseException | None) -> Iterator[tuple[BaseException
 def _replaces(error: BaseException, handled: BaseException) -> bool:
     """Whether the ``except`` block that caught ``handled`` raised the error with its own ``raise``
     statement, or ended the program."""
-    from opcode import opmap  # late: few errors have a context
+    from map_reduce.util.bytecode import is_raise  # late: few errors have a context
 
     last, caught = _innermost(error.__traceback__), handled.__traceback__
     if isinstance(error, SystemExit) or last is None or caught is None:
         return True
-    instruction = last.tb_frame.f_code.co_code[last.tb_lasti]
-    return last.tb_frame is caught.tb_frame and instruction == opmap["RAISE_VARARGS"]
+    return last.tb_frame is caught.tb_frame and is_raise(last.tb_frame.f_code, last.tb_lasti)
 
 
 def _innermost(traceback: TracebackType | None) -> TracebackType | None:

@@ -7,7 +7,6 @@ result.
 ================ ===================================================================
 ``plain.py``     built-in data, at the speed of pickle
 ``values.py``    any object, by what pickle would send of it
-``bytecode.py``  code objects, without their places in a file
 ``walk.py``      the user's functions and classes, and all that they refer to
 ``tokens.py``    the names by which runs recognise each other's classes and markers
 ``sources.py``   the syntax trees of the user's modules

@@ -12,7 +12,7 @@ from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import Walk
 from map_reduce.pickling.process_settings import capture_settings
 from map_reduce.shipping import monkeypatches
-from map_reduce.shipping.bytecode import MISSING
+from map_reduce.shipping.used_names import MISSING
 
 _SETTINGS = {
     "digits": "the limit of digits",

@@ -17,8 +17,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from map_reduce.fingerprints.bytecode import read_code
-from map_reduce.fingerprints.plain import digest_bytes, digest_plain
+from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
@@ -26,6 +25,7 @@ from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
 from map_reduce.pickling.pickler import Pickler
 from map_reduce.pickling.special_types import reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
+from map_reduce.util.bytecode import read_code
 
 BATCH_ENTRIES = 1000
 """So many entries of a container are pickled at once."""
@@ -152,7 +152,7 @@ class ValueDigester:
             return self._digest_sequence(kind.__name__, self._order(value))
         if kind is types.CodeType:
             facts = read_code(value)
-            return self.digest_all("code", (facts.digest, *facts.constants))
+            return self.digest_all("code", (digest_literal(facts.outline), *facts.constants))
         if kind in (bytearray, memoryview, pickle.PickleBuffer):
             view = memoryview(value)
             data = digest_bytes(view if view.c_contiguous else view.tobytes())

@@ -15,7 +15,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.fingerprints.bytecode import read_code
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
 from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
@@ -37,12 +36,8 @@ from map_reduce.pickling.ownership import (
     managing_packages,
 )
 from map_reduce.shipping import monkeypatches
-from map_reduce.shipping.bytecode import (
-    ImportStatement,
-    find_imports,
-    inner_code,
-)
 from map_reduce.shipping.process_objects import reseed_generator
+from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code, read_code
 
 ROLE_PART = "the argument "
 SHARING_PART = "the sharing of objects"

@@ -6,15 +6,12 @@ as long as everything else that is done to send them.
 
 from __future__ import annotations
 
-import dis
 import functools
-import opcode
 import sys
 import types
 import typing
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from map_reduce.util.lazy import LazyModule
 
@@ -39,30 +36,10 @@ else:
     machinery = LazyModule("cloudpickle.cloudpickle")
 
 
-_GLOBAL_OPCODES = {opcode.opmap[name] for name in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")}
-
-
-_global_names_cache: WeakKeyDictionary[types.CodeType, Mapping[str, None]] = WeakKeyDictionary()
-
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 """Annotations are evaluated on access."""
 
 _DISPATCHER = functools.singledispatch(lambda value: value).__code__  # type: ignore[attr-defined]
-
-
-def global_names(code: types.CodeType) -> Mapping[str, None]:
-    """Return the names of the globals that this code uses, and all code inside it."""
-    names = _global_names_cache.get(code)
-    if names is None:
-        used = (
-            item.argval for item in dis.get_instructions(code) if item.opcode in _GLOBAL_OPCODES
-        )
-        names = dict.fromkeys(used)
-        for constant in code.co_consts:
-            if isinstance(constant, types.CodeType):
-                names |= global_names(constant)
-        _global_names_cache[code] = names
-    return names
 
 
 def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] | None:

@@ -30,7 +30,6 @@ from map_reduce.pickling.introspection import (
     HAS_LAZY_ANNOTATIONS,
     dispatch_implementations,
     get_annotations,
-    global_names,
     globals_in_annotations,
     is_sent_by_value,
     locate,
@@ -52,6 +51,7 @@ from map_reduce.pickling.special_types import (
     reducer_from_attributes,
     struct_arguments,
 )
+from map_reduce.util.bytecode import global_names
 from map_reduce.util.lazy import LazyModule
 
 if typing.TYPE_CHECKING:

@@ -36,8 +36,7 @@ from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.pickling.stand_ins import installed_stand_ins
 from map_reduce.pickling.working_folder import stamp_folder
-from map_reduce.shipping import bytecode, monkeypatches, script
-from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
+from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.shipping.modules import ModuleSources
 from map_reduce.shipping.process_objects import (
@@ -46,7 +45,9 @@ from map_reduce.shipping.process_objects import (
     reduce_thread_local,
     reseed_generator,
 )
+from map_reduce.shipping.used_names import MISSING, names_and_strings_in
 from map_reduce.util import environment
+from map_reduce.util.bytecode import inner_code
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_warnings import warn
 
@@ -607,9 +608,7 @@ class BundleBuilder:
     def _add_change(self, module: str, path: Sequence[str], value: Any) -> None:
         """Send a change of an installed module, or warn that this is impossible."""
         try:
-            change = (
-                DELETED if value is bytecode.MISSING else encode_change(value, self.pickle_value)
-            )
+            change = DELETED if value is MISSING else encode_change(value, self.pickle_value)
             problem = "cannot be pickled" if change is NotImplemented else ""
         except FunctionError:  # the functions may not use it
             problem = "is too large to be sent"

@@ -15,13 +15,12 @@ from map_reduce.shipping.bundle import pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
 from map_reduce.shipping.unpicklable import advice_for_function, find_unpicklable, pickling_error
 from map_reduce.shipping.unused_attributes import drop_unused_attributes
+from map_reduce.util.bytecode import is_same_function
 
 FUNCTIONS_BYTES_MAX = 4 << 30
 """Largest size of the functions, which the script holds in memory while it submits them."""
 
 _ROLES = ("map", "reduce", "combine", "sort", "sort_values", "save_as")
-
-_NESTED = 0x10  # ``inspect.CO_NESTED``, without the import
 
 
 def pickle_functions(
@@ -97,26 +96,9 @@ def recognise_sum(function: Any) -> Any:
     own = function.__globals__.get("__builtins__", builtins)
     if (own if isinstance(own, dict) else vars(own)).get("sum") is not sum:
         return function
-    return PlainSum(function) if _code_shape(function.__code__) == _SHAPE_OF_SUM else function
+    is_sum = is_same_function(function.__code__, _plain_sum.__code__)
+    return PlainSum(function) if is_sum else function
 
 
 def _plain_sum(key: Any, values: Any) -> Any:
     return sum(values)
-
-
-def _code_shape(code: types.CodeType) -> tuple[object, ...]:
-    """What a function does, without the names in it."""
-    return (
-        code.co_code,
-        code.co_names,
-        code.co_argcount,
-        code.co_kwonlyargcount,
-        code.co_freevars,
-        code.co_cellvars,
-        # ignore postponed annotations, a docstring (a flag since Python 3.14), and whether it is
-        # defined inside a function
-        code.co_flags & ~(0x1000000 | 0x4000000 | _NESTED),
-    )
-
-
-_SHAPE_OF_SUM = _code_shape(_plain_sum.__code__)

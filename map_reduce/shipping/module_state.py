@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import enum
 import functools
 import io
@@ -29,7 +28,8 @@ from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import replaced_original
 from map_reduce.pickling.state import KEEP, ArrayPiece, ObjectNode, PickledPiece, PieceReference
-from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
+from map_reduce.shipping.used_names import names_and_strings_in
+from map_reduce.util.bytecode import find_filled_on_demand
 from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -503,13 +503,14 @@ class Snapshot:
         return number
 
     def _lazy_variables(self) -> set[str]:
-        """Return the variables that the modules fill when they are first needed."""
+        """Return the variables that the modules fill when they are first needed. Workers can make
+        such a value themselves, so it is no error if it cannot be sent."""
         codes = (
             value.__code__
             for node, value in zip(self._nodes, self._values, strict=True)
             if node.form == state.FUNCTION and node.detail[0] not in sys.stdlib_module_names
         )
-        return {name for code in codes for name in _filled_on_demand(code)}
+        return {name for code in codes for name in find_filled_on_demand(code)}
 
 
 def _can_replace_import(pickler: ArrayPickler, views: Counter[int]) -> bool:
@@ -576,29 +577,3 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
         return is_descriptor or kind.__module__.partition(".")[0] in packages
 
     return is_kept
-
-
-@functools.lru_cache(maxsize=1 << 14)
-def _filled_on_demand(code: types.CodeType) -> frozenset[str]:
-    """Return the variables that a function tests and then fills, as in ``if db is None: db = …``.
-
-    Workers can make such a value themselves, so it is no error if it cannot be sent.
-    """
-    variables: set[str] = set()
-    for part in inner_code(code):
-        read: set[str] = set()
-        tested: set[str] = set()
-        arguments = part.co_varnames[: part.co_argcount]
-        steps = [*dis.get_instructions(part)]
-        for at, step in enumerate(steps):
-            if step.opname.startswith("LOAD_") and type(step.argval) is str:
-                read.add(step.argval)
-            elif "JUMP" in step.opname or step.opname == "CHECK_EXC_MATCH":
-                tested |= read
-            elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
-                is_read_again = any(later.argval == step.argval for later in steps[at + 1 :])
-                if is_read_again or {*arguments} <= {"self", "cls"}:  # not a setter
-                    variables |= tested & {step.argval}
-            elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
-                variables |= tested & {steps[at - 2].argval, steps[at - 1].argval}
-    return frozenset(variables)

@@ -31,7 +31,6 @@ import codecs
 import encodings
 import functools
 import gc
-import opcode
 import re
 import signal
 import sys
@@ -45,21 +44,16 @@ from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import dispatch_implementations, owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.pickling.pickler import DeferredCall
-from map_reduce.shipping.bytecode import (
-    ALIASES,
+from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
+from map_reduce.shipping.used_names import (
     MISSING,
-    READS,
-    SETS,
-    SETS_BY_NAME,
     SETUP_FUNCTION_NAME,
     AttributePath,
     attribute_paths,
-    find_imports,
-    inner_code,
     iter_scopes,
     string_constants,
 )
-from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
+from map_reduce.util.bytecode import NameUse, find_imports, has_calls, inner_code
 from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -152,36 +146,39 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
     }
     for (_, path, use), globals_ in paths.items():
         if (
-            use == ALIASES
-            and (resolved := _resolve_path(globals_, path, READS, imported)) is not None
+            use is NameUse.ALIASES
+            and (resolved := _resolve_path(globals_, path, NameUse.READS, imported)) is not None
         ):
             if type(resolved[1]) in _CONTAINERS:
                 yield resolved
             elif has_plain_state(resolved[1]):
                 imported.setdefault(id(resolved[1]), resolved[0])
     for (_, path, use), globals_ in paths.items():
-        if use == ALIASES:
+        if use is NameUse.ALIASES:
             continue
-        if use == SETS_BY_NAME:
+        if use is NameUse.SETS_BY_NAME:
             yield from _set_by_name(globals_, path, string_constants(codes))
             continue
-        if use and path == ("sys", "modules"):
+        changes = use is not NameUse.READS
+        if changes and path == ("sys", "modules"):
             yield (
                 path,
                 DeferredCall(
                     rebuild.add_module_aliases, (_module_aliases(string_constants(codes)),)
                 ),
             )
-        if not use and SETUP_FUNCTION_NAME.match(path[-1]):
+        if not changes and SETUP_FUNCTION_NAME.match(path[-1]):
             yield from _changed_by_setup_call(globals_, path)
-        owner = path if use else path[:-1]  # the last name can be a method's
+        owner = path if changes else path[:-1]  # the last name can be a method's
         resolved = _resolve_path(globals_, owner, use, imported) if owner else None
         if resolved is None:
             continue
         place, value = resolved
-        if use == SETS or (type(value) in _CONTAINERS and (use or path[-1] in _MUTATING_METHODS)):
+        if use is NameUse.SETS or (
+            type(value) in _CONTAINERS and (changes or path[-1] in _MUTATING_METHODS)
+        ):
             yield place, value
-        elif not use and issubclass(type(value), type):
+        elif not changes and issubclass(type(value), type):
             yield from _user_registrations(place, value)
         elif path[-1] == "register" and (dispatched := dispatch_implementations(value)) is not None:
             user_entries = {
@@ -221,7 +218,7 @@ def _changed_by_setup_call(
     names: Mapping[str, Any], path: AttributePath
 ) -> Iterator[tuple[AttributePath, Any]]:
     """Yield what this function of an installed module may have set."""
-    resolved = _resolve_path(names, path, READS, {})
+    resolved = _resolve_path(names, path, NameUse.READS, {})
     if resolved is None or resolved[0][0] in _SETTINGS_MODULES:
         return
     (module, *inner), function = resolved
@@ -246,7 +243,7 @@ def _set_by_name(
     names: Mapping[str, Any], path: AttributePath, texts: set[str]
 ) -> Iterator[tuple[AttributePath, Any]]:
     """Yield the attributes of this module or class that have one of these texts as their name."""
-    resolved = _resolve_path(names, path, READS, {})
+    resolved = _resolve_path(names, path, NameUse.READS, {})
     if resolved is not None and issubclass(type(resolved[1]), type | types.ModuleType):
         place, owner = resolved
         for name in texts & vars(owner).keys():
@@ -263,8 +260,7 @@ def _module_aliases(texts: set[str]) -> dict[str, types.ModuleType | None]:
 def _only_reads(function: Any) -> bool:
     """Whether it calls nothing else. So it does not open a connection or ask for a password."""
     if type(function) is types.FunctionType:
-        code = function.__code__.co_code[::2]
-        return not any("CALL" in opcode.opname[operation] for operation in {*code})
+        return not has_calls(function.__code__)
     return type(function) is types.BuiltinFunctionType
 
 
@@ -417,7 +413,10 @@ def _user_entries(place: AttributePath, value: Any) -> Any:
 
 
 def _resolve_path(
-    names: Mapping[str, Any], path: AttributePath, use: int, imported: Mapping[int, AttributePath]
+    names: Mapping[str, Any],
+    path: AttributePath,
+    use: NameUse,
+    imported: Mapping[int, AttributePath],
 ) -> tuple[AttributePath, Any] | None:
     """Return the place to which a path of the script's names leads, and its value.
 
@@ -430,7 +429,7 @@ def _resolve_path(
         place = (value.__name__,)
     elif id(value) in imported:
         place = imported[id(value)]
-    elif issubclass(type(value), types.FunctionType) and use == READS:
+    elif issubclass(type(value), types.FunctionType) and use is NameUse.READS:
         place = (value.__module__, value.__name__)
     else:
         return None
@@ -438,21 +437,21 @@ def _resolve_path(
     if module is None or place[0] in MAIN_NAMES:
         return None
     if _is_excluded(place[0]) and not (
-        use == SETS
+        use is NameUse.SETS
         and place[0] in _PATCHABLE_PROCESS_MODULES
         and path[-1] not in _INTERPRETER_ATTRIBUTES
     ):
         return None
-    if is_user_module(module) and use != SETS:
+    if is_user_module(module) and use is not NameUse.SETS:
         return None
     for number, name in enumerate(path[1:], 2):
         try:
-            value = _get_attribute(value, name, use == SETS, number == len(path))
+            value = _get_attribute(value, name, use is NameUse.SETS, number == len(path))
         except Exception:  # noqa: BLE001  a user's __getattr__ can raise anything
             return None
         if value is MISSING:
             is_deleted = (
-                use == SETS
+                use is NameUse.SETS
                 and number == len(path)
                 and not is_user_module(sys.modules.get(place[0]))
             )

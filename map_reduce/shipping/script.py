@@ -14,15 +14,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.pickling.module_loader import FUTURE_FLAGS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
-from map_reduce.shipping.bytecode import (
-    OPTIMIZED,
-    SETS,
-    attribute_paths,
-    find_imports,
-    inner_code,
-    iter_scopes,
-    names_and_strings_in,
-)
+from map_reduce.shipping.used_names import attribute_paths, iter_scopes, names_and_strings_in
+from map_reduce.util.bytecode import NameUse, find_imports, inner_code, is_function_body
 from map_reduce.util.gc_pause import get_thread_frame
 
 CONSOLE_STATEMENTS_MAX = 500
@@ -106,7 +99,7 @@ def _parse_statements(
         at_once: set[str] = set()
         later: set[str] = set()
         for part in inner_code(compiled):
-            runs_later = part.co_flags & OPTIMIZED and part.co_name[0] != "<"
+            runs_later = is_function_body(part) and part.co_name[0] != "<"
             (later if runs_later else at_once).update(part.co_names)
         annotations = [
             item.annotation for item in ast.walk(node) if isinstance(item, ast.AnnAssign)
@@ -183,7 +176,7 @@ def assigned_by_script() -> set[str]:
         ".".join((module.__name__, *path[1:]))
         for globals_, code in iter_scopes((vars(main), code) for code in script_code(main))
         for path, use in attribute_paths(code)
-        if use == SETS and type(module := globals_.get(path[0])) is types.ModuleType
+        if use is NameUse.SETS and type(module := globals_.get(path[0])) is types.ModuleType
     }
 
 

@@ -7,7 +7,6 @@ whose parts all pickle while the object itself does not: the message names this 
 
 from __future__ import annotations
 
-import dis
 import functools
 import re
 import types
@@ -18,6 +17,7 @@ from map_reduce.errors import shortened, shown
 from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping import script
+from map_reduce.util.bytecode import global_names
 from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -186,7 +186,7 @@ def _function_parts(function: types.FunctionType) -> Iterator[_Part]:
             yield f"uses the variable {name!r} of the function around it", cell.cell_contents
         except ValueError:  # a cell that is not filled yet
             continue
-    for name in _global_names(function.__code__):
+    for name in global_names(function.__code__):
         if name in function.__globals__:
             yield f"uses the global {name!r}", function.__globals__[name]
     defaults = function.__defaults__ or ()
@@ -199,18 +199,6 @@ def _function_parts(function: types.FunctionType) -> Iterator[_Part]:
         yield _attribute(name, part)
     for name, part in get_annotations(function).items():
         yield f"has the annotation of {name!r}", part
-
-
-def _global_names(code: types.CodeType) -> list[str]:
-    names = [
-        str(instruction.argval)
-        for instruction in dis.get_instructions(code)
-        if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME")
-    ]
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            names += _global_names(constant)
-    return list(dict.fromkeys(names))
 
 
 def _attribute(name: str, part: Any) -> _Part:

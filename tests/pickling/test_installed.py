@@ -11,10 +11,11 @@ import pytest
 
 from map_reduce.pickling import changes, dumps, import_hooks, process_settings
 from map_reduce.pickling.changes import encode_change
-from map_reduce.shipping import bytecode, monkeypatches
+from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.bundle import BundleBuilder
-from map_reduce.shipping.bytecode import CHANGES_ITEM, READS, SETS, attribute_paths
 from map_reduce.shipping.monkeypatches import changed_by_script
+from map_reduce.shipping.used_names import MISSING, attribute_paths
+from map_reduce.util.bytecode import NameUse
 
 
 def test_a_package_is_changed_when_it_is_complete(tmp_path, monkeypatch):
@@ -130,9 +131,9 @@ def test_the_use_of_each_name_in_code_is_found():
         ".".join(path): use for path, use in attribute_paths(compile(text, "<script>", "exec"))
     }
     assert found == {
-        **dict.fromkeys(("a.b.c", "a.d", "a.f"), SETS),
-        **dict.fromkeys(("a.g", "a.h", "j"), CHANGES_ITEM),
-        **dict.fromkeys(("a.b.e", "a.i", "a.l", "a.m", "a.n"), READS),
+        **dict.fromkeys(("a.b.c", "a.d", "a.f"), NameUse.SETS),
+        **dict.fromkeys(("a.g", "a.h", "j"), NameUse.CHANGES_ITEM),
+        **dict.fromkeys(("a.b.e", "a.i", "a.l", "a.m", "a.n"), NameUse.READS),
     }
 
 
@@ -160,7 +161,7 @@ def test_attributes_that_a_script_has_set_are_found_with_their_values(monkeypatc
         ("wave", "EMPTY"): b"",
         ("wave", "slots", "level"): 5,
         ("wave", "names", "a"): 6,
-        ("wave", "gone"): bytecode.MISSING,
+        ("wave", "gone"): MISSING,
     }
 
 

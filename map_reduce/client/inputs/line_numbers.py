@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dis
 from types import FunctionType, MethodType
 
 from map_reduce.job import Job
+from map_reduce.util.bytecode import uses_argument
 
 _INTROSPECTING = {"locals", "vars", "dir", "eval", "exec", "_getframe", "currentframe", "stack"}
 """Names of functions that can read variables without naming them."""
@@ -45,10 +45,4 @@ def uses_key(function: object) -> bool:
     code = function.__code__
     if code.co_argcount <= key_index or not _INTROSPECTING.isdisjoint(code.co_names):
         return True
-    key = code.co_varnames[key_index]
-    return key in code.co_cellvars or any(
-        instruction.argval == key
-        or (type(instruction.argval) is tuple and key in instruction.argval)
-        for instruction in dis.get_instructions(code)
-        if "FAST" in instruction.opname
-    )
+    return uses_argument(code, code.co_varnames[key_index])

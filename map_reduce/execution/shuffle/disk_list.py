@@ -31,7 +31,6 @@ from contextlib import suppress
 from functools import partial
 from heapq import merge
 from itertools import accumulate, chain, islice, repeat
-from opcode import opname
 from types import FrameType
 from typing import Any, NoReturn, SupportsIndex
 
@@ -56,9 +55,6 @@ SORTED_VALUES, SORTED_BYTES = 1 << 17, 8 << 20
 
 FAN_IN = 16
 """How many sorted parts are merged at a time."""
-
-_IN_PLACE = 13
-"""The argument of BINARY_OP for ``+=``, as in CPython's ``opcode.h`` (NB_INPLACE_ADD)."""
 
 _Read = Callable[[ValuePiece, Any], Any]
 """Returns the value at a position of a piece, or the values in a slice."""
@@ -594,10 +590,9 @@ def _write_list(file: ValueFile, values: Iterable[Any], pinned: Container[int]) 
 def _is_in_place(frame: FrameType) -> bool:
     """Whether the current instruction is ``+=``. Python also calls ``__radd__`` for that if a plain
     list is on the left, and would then leave that list unchanged."""
-    at = frame.f_lasti
-    code, argument = frame.f_code.co_code[at : at + 2]
-    name = opname[code]
-    return name == "INPLACE_ADD" or (name == "BINARY_OP" and argument == _IN_PLACE)
+    from map_reduce.util.bytecode import is_in_place_addition  # late: few jobs add to a list
+
+    return is_in_place_addition(frame.f_code, frame.f_lasti)
 
 
 def _refuse(*_: object) -> NoReturn:

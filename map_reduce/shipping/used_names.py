@@ -1,0 +1,83 @@
+"""Finds the names that the script's code uses, and the namespaces in which it looks them up."""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+import types
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from map_reduce.util.bytecode import (
+    NameUse,
+    find_dotted_names,
+    find_imported_variables,
+    inner_code,
+    is_function_body,
+)
+
+AttributePath = tuple[str, ...]
+"""An installed module, and the names that lead from it to a changed attribute."""
+
+MISSING = object()
+"""The value of a place where nothing is."""
+
+SETUP_FUNCTION_NAME = re.compile(
+    r"(set|register|add|use|enable|disable|activate|install)(?!.*(seed|state))"
+)
+"""Matches names of functions that set up a module."""
+
+
+def iter_scopes(
+    codes: Iterable[tuple[Mapping[str, Any], types.CodeType]],
+) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
+    """Yield the code with its globals, and each function with the names that it imports itself."""
+    for globals_, code in codes:
+        yield globals_, code
+        for part in inner_code(code):
+            if is_function_body(part) and (local := dict(_imported_values(part))):
+                yield {**globals_, **local}, part
+
+
+def _imported_values(code: types.CodeType) -> Iterator[tuple[str, Any]]:
+    """Yield the variables that a function's import statements set, with their values, as far as
+    these are loaded."""
+    for variable, (module, *attributes) in find_imported_variables(code):
+        value: Any = sys.modules.get(module)
+        for attribute in attributes:
+            value = getattr(value, "__dict__", {}).get(attribute)
+        if value is not None:
+            yield variable, value
+
+
+def attribute_paths(code: types.CodeType) -> Iterator[tuple[AttributePath, NameUse]]:
+    """Yield the dotted names through which the code, or code that is defined in it, can change a
+    module, and what it does with them."""
+    for part in inner_code(code):
+        variables: frozenset[str] = frozenset()  # those that an import can have set
+        if is_function_body(part):
+            variables = frozenset((*part.co_freevars, *dict(_imported_values(part))))
+        for path, use in find_dotted_names(part, variables):
+            if use is not NameUse.READS or len(path) > 1 or SETUP_FUNCTION_NAME.match(path[0]):
+                yield path, use
+
+
+def string_constants(codes: Iterable[tuple[Any, types.CodeType]]) -> set[str]:
+    """Return the constants in the code that can be names of attributes or modules."""
+    constants = [
+        constant for _, code in codes for part in inner_code(code) for constant in part.co_consts
+    ]
+    texts = {
+        text
+        for constant in constants
+        for text in (constant if type(constant) is tuple else (constant,))
+    }
+    return {text for text in texts if type(text) is str and not text.startswith("__")}
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def names_and_strings_in(code: types.CodeType) -> frozenset[str]:
+    """Return the names and the strings in the code, and in all code that is defined in it."""
+    names = {name for part in inner_code(code) for name in part.co_names}
+    return frozenset(names | string_constants([(None, code)]))

@@ -1,0 +1,398 @@
+"""Answers questions about bytecode: which globals, imports and arguments does code use, and what
+does it set?
+
+Instructions change with each version of Python, so no other module reads them. This one leaves the
+decoding to :mod:`dis`, and uses the values that ``dis`` reports. Raw bytes only tell it quickly
+that an operation is absent. ``tests/util/test_bytecode.py`` runs on every version.
+
+A function reads one code object, unless it says that it includes the code that is defined in it.
+"""
+
+from __future__ import annotations
+
+import bisect
+import dis
+import enum
+import functools
+import types
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+IMPORTING_FUNCTIONS = frozenset(("import_module", "__import__"))
+
+_FUNCTION_FLAG = 0x1
+
+_IGNORED_FLAGS = 0x10 | 0x1000000 | 0x4000000
+"""The code is nested, its annotations are postponed, it has a docstring."""
+
+_GLOBAL_ACCESSES = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")
+_CONSTANT_LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
+_ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
+_ATTRIBUTE_CHANGES = ("STORE_ATTR", "DELETE_ATTR")
+_ITEM_CHANGES = ("STORE_SUBSCR", "DELETE_SUBSCR")
+_VARIABLE_STORES = (
+    *("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF"),
+    *("STORE_FAST", "STORE_FAST_LOAD_FAST"),
+)
+_STATEMENT_ENDS = (
+    *("POP_TOP", "RETURN_VALUE", "STORE_NAME", "STORE_FAST", "STORE_GLOBAL"),
+    *_ATTRIBUTE_CHANGES,
+)
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+
+_FILLERS = ("NOP", "NOT_TAKEN")
+"""Operations that do nothing. The compiler leaves some of them for the sake of line numbers."""
+
+_JOINED = {
+    "LOAD_FAST_LOAD_FAST": ("LOAD_FAST", "LOAD_FAST"),
+    "LOAD_FAST_BORROW_LOAD_FAST_BORROW": ("LOAD_FAST_BORROW", "LOAD_FAST_BORROW"),
+    "STORE_FAST_LOAD_FAST": ("STORE_FAST", "LOAD_FAST"),
+    "STORE_FAST_STORE_FAST": ("STORE_FAST", "STORE_FAST"),
+}
+"""Pairs of operations that the compiler joins if they are on one line."""
+
+_KEY_BYTES_MAX = 80
+"""The longest code of a key in ``table[key] = value`` that is followed to the assignment."""
+
+_global_names_cache: WeakKeyDictionary[types.CodeType, Mapping[str, None]] = WeakKeyDictionary()
+
+
+class ImportStatement(NamedTuple):
+    """An import statement: ``level`` counts the dots before the name."""
+
+    level: int
+    name: str
+    names: tuple[str, ...]
+
+    def modules(self, package: str) -> Iterator[str]:
+        """Yield the modules that the statement could import, each with the packages above it."""
+        base = self.name
+        if self.level:
+            above = package.rsplit(".", self.level - 1)[0]
+            base = f"{above}.{base}" if base else above
+        parts = base.split(".")
+        yield from (".".join(parts[: count + 1]) for count in range(len(parts)))
+        yield from (f"{base}.{name}" for name in self.names if name != "*")
+
+
+class NameUse(enum.Enum):
+    """What code does with a dotted name."""
+
+    READS = enum.auto()
+    """It may call a method of that name."""
+    CHANGES_ITEM = enum.auto()
+    SETS = enum.auto()
+    """It assigns to the last attribute, or deletes it."""
+    SETS_BY_NAME = enum.auto()
+    """It passes the object to ``setattr`` or ``vars``, or takes its ``__dict__``."""
+    ALIASES = enum.auto()
+    """It gives the object another name, and may change the object through that one."""
+
+
+class CodeFacts(NamedTuple):
+    """What code does, without its file, its line numbers and its docstring."""
+
+    outline: tuple[Any, ...]
+    """All but the constants, as plain data. It must not change: keys of the cache depend on it."""
+    constants: tuple[Any, ...]
+    words: frozenset[str]
+    """The names and the strings that it uses."""
+    paths: tuple[tuple[str, ...], ...]
+    """The globals that it reads, each with the attributes that it takes at once: ``a.b.c``."""
+    imported: tuple[str | None, ...]
+    """The names that it passes to ``import_module``; None for one that is computed."""
+
+
+def _decode(code: types.CodeType) -> list[dis.Instruction]:
+    return [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+
+
+def _has_imports(code: types.CodeType) -> bool:
+    return dis.opmap["IMPORT_NAME"] in code.co_code[::2]
+
+
+def _variables_of(step: dis.Instruction) -> tuple[str, ...]:
+    """Return the variable of an instruction, or the two of a joined one."""
+    return step.argval if type(step.argval) is tuple else (step.argval,)
+
+
+def inner_code(code: types.CodeType) -> Iterator[types.CodeType]:
+    """Yield the code object and all code objects that are defined in it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from inner_code(constant)
+
+
+def is_function_body(code: types.CodeType) -> bool:
+    """Whether this is the code of a function, and not that of a module or a class."""
+    return bool(code.co_flags & _FUNCTION_FLAG)
+
+
+def global_names(code: types.CodeType) -> Mapping[str, None]:
+    """Return the names of the globals that this code uses, and all code that is defined in it."""
+    names = _global_names_cache.get(code)
+    if names is None:
+        steps = (step for part in inner_code(code) for step in _decode(part))
+        names = dict.fromkeys(step.argval for step in steps if step.opname in _GLOBAL_ACCESSES)
+        _global_names_cache[code] = names
+    return names
+
+
+def uses_argument(code: types.CodeType, name: str) -> bool:
+    """Whether a function, or code that is defined in it, names this argument."""
+    return name in code.co_cellvars or any(
+        name in _variables_of(step) for step in _decode(code) if "FAST" in step.opname
+    )
+
+
+def has_calls(code: types.CodeType) -> bool:
+    return any("CALL" in step.opname for step in _decode(code))
+
+
+def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
+    """Whether two functions without constants differ only in their own names and in those of their
+    local variables."""
+
+    def interface(of: types.CodeType) -> tuple[object, ...]:
+        arguments = of.co_argcount, of.co_kwonlyargcount, of.co_flags & ~_IGNORED_FLAGS
+        return arguments, of.co_names, of.co_freevars, of.co_cellvars
+
+    def operations(of: types.CodeType) -> list[tuple[str, int | None]]:
+        return [(step.opname, step.arg) for step in _decode(of)]
+
+    return interface(code) == interface(other) and operations(code) == operations(other)
+
+
+def is_raise(code: types.CodeType, offset: int) -> bool:
+    """Whether the instruction at this offset is a ``raise`` statement."""
+    return any(step.offset == offset and step.opname == "RAISE_VARARGS" for step in _decode(code))
+
+
+@functools.lru_cache(maxsize=256)
+def is_in_place_addition(code: types.CodeType, offset: int) -> bool:
+    """Whether the instruction at this offset is ``+=``."""
+    return any(
+        step.opname == "INPLACE_ADD" or (step.opname, step.argrepr) == ("BINARY_OP", "+=")
+        for step in _decode(code)
+        if step.offset == offset
+    )
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def find_imports(code: types.CodeType) -> tuple[ImportStatement, ...]:
+    """Return the import statements, lazy ones included."""
+    steps = _decode(code) if _has_imports(code) else []
+    return tuple(
+        _read_import(steps, at) for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"
+    )
+
+
+def _read_import(steps: Sequence[dis.Instruction], at: int) -> ImportStatement:
+    level, names, module = (step.argval for step in steps[at - 2 : at + 1])
+    return ImportStatement(level, module, names or ())
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def find_imported_variables(code: types.CodeType) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """Return the variables that absolute imports set, each with the way to its value: a module,
+    and then attributes."""
+    steps = _decode(code) if _has_imports(code) else []
+    variables = []
+    path: tuple[str, ...] = ()
+    for at, step in enumerate(steps):
+        if step.opname == "IMPORT_NAME":
+            statement = _read_import(steps, at)
+            path = () if statement.names else (statement.name.partition(".")[0],)
+        elif step.opname == "IMPORT_FROM":  # ``import a.b.c as d`` takes one name after the other
+            path = (statement.name, step.argval) if statement.names else (*path, step.argval)
+        elif step.opname.startswith("STORE_") and path:
+            if not statement.level:
+                variables.append((_variables_of(step)[0], path))
+            path = ()
+    return tuple(variables)
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def find_dotted_names(
+    code: types.CodeType, variables: frozenset[str] = frozenset()
+) -> tuple[tuple[tuple[str, ...], NameUse], ...]:
+    """Return the names such as ``a.b.c`` that begin with a global, each with its use.
+
+    Args:
+        variables: local and free variables that count as globals.
+    """
+    return tuple(dict.fromkeys(_iter_dotted_names(_decode(code), variables)))
+
+
+def _iter_dotted_names(
+    steps: Sequence[dis.Instruction], variables: Collection[str]
+) -> Iterator[tuple[tuple[str, ...], NameUse]]:
+    by_name = -1  # where the first argument of setattr or vars begins
+    for start, step in enumerate(steps):
+        if (first := _loaded_global(step, variables)) is None:
+            continue
+        path: tuple[str, ...] = (first,)
+        end = start + 1
+        while steps[end].opname in _ATTRIBUTE_LOADS:
+            path, end = (*path, steps[end].argval), end + 1
+        assigned = _assigned_attribute(steps, end)
+        if assigned is not None:
+            path = (*path, assigned)
+        if "__dict__" in path:
+            yield path[: path.index("__dict__")], NameUse.SETS_BY_NAME
+        elif start == by_name:
+            yield path, NameUse.SETS_BY_NAME
+        if path in (("setattr",), ("vars",)):
+            by_name = end + (steps[end].opname == "PUSH_NULL")
+        if len(path) > 1 and steps[end].opname in _VARIABLE_STORES:
+            yield path, NameUse.ALIASES
+        if assigned is not None:
+            yield path, NameUse.SETS
+        else:
+            yield path, NameUse.CHANGES_ITEM if _changes_item(steps, end) else NameUse.READS
+
+
+def _loaded_global(step: dis.Instruction, variables: Collection[str]) -> str | None:
+    """Return the name of the global, or of one of these variables, that an instruction loads."""
+    if step.opname in ("LOAD_NAME", "LOAD_GLOBAL"):
+        return str(step.argval)
+    if variables and (step.opname == "LOAD_DEREF" or "LOAD_FAST" in step.opname):
+        name = _variables_of(step)[-1]
+        return name if name in variables else None
+    return None
+
+
+def _assigned_attribute(steps: Sequence[dis.Instruction], at: int) -> str | None:
+    """Return the attribute that code which has just loaded an object sets, deletes or adds to."""
+    if steps[at].opname in _ATTRIBUTE_CHANGES:
+        return str(steps[at].argval)
+    if steps[at].opname in ("COPY", "DUP_TOP") and steps[at + 1].opname in _ATTRIBUTE_LOADS:
+        return str(steps[at + 1].argval)
+    return None
+
+
+def _changes_item(steps: Sequence[dis.Instruction], start: int) -> bool:
+    """Whether code that has just loaded an object changes an item of it, or of an item of it.
+
+    Other code that ends in the same operation has used the object up before, or loads more after
+    it: ``mine[key] = table[key]`` loads ``mine`` after the item of ``table``.
+    """
+    end = start
+    while steps[end].opname not in _ITEM_CHANGES:
+        if steps[end].opname in _STATEMENT_ENDS or end + 1 == len(steps):
+            return False
+        end += 1
+        if steps[end].offset - steps[start].offset > _KEY_BYTES_MAX:
+            return False
+    depth = 1  # of the stack, from this object on
+    for step in steps[start:end]:
+        if depth < 1:
+            return False
+        if step.opname in ("COPY", "DUP_TOP_TWO") and depth == 2:  # ``table[key] += 1``
+            return True
+        depth += dis.stack_effect(step.opcode, step.arg, jump=False)
+    return depth == 2
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def find_filled_on_demand(code: types.CodeType) -> frozenset[str]:
+    """Return the variables that a function tests and then fills, as in ``if db is None: db = …``;
+    also those of code that is defined in it."""
+    variables: set[str] = set()
+    for part in inner_code(code):
+        read: set[str] = set()
+        tested: set[str] = set()
+        arguments = part.co_varnames[: part.co_argcount]
+        steps = _decode(part)
+        for at, step in enumerate(steps):
+            if step.opname.startswith("LOAD_") and type(step.argval) is str:
+                read.add(step.argval)
+            elif "JUMP" in step.opname or step.opname == "CHECK_EXC_MATCH":
+                tested |= read
+            elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
+                is_read_again = any(later.argval == step.argval for later in steps[at + 1 :])
+                if is_read_again or {*arguments} <= {"self", "cls"}:  # not a setter
+                    variables |= tested & {step.argval}
+            elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
+                variables |= tested & {steps[at - 2].argval, steps[at - 1].argval}
+    return frozenset(variables)
+
+
+def read_code(code: types.CodeType) -> CodeFacts:
+    """Return the facts that a fingerprint needs."""
+    steps = _without_class_notes([step for step in _decode(code) if step.opname not in _FILLERS])
+    constants = tuple(
+        code.co_consts[step.arg or 0] for step in steps if step.opcode in dis.hasconst
+    )
+    words = {step.argval for step in steps if step.opcode in dis.hasname}
+    for constant in constants:
+        members = constant if type(constant) in (tuple, frozenset) else (constant,)
+        words.update(text for text in members if type(text) is str)
+    paths = tuple(dict.fromkeys(_iter_read_globals(steps)))
+    imported = tuple(_iter_imported_by_call(steps))
+    return CodeFacts(_outline(code, steps), constants, frozenset(words), paths, imported)
+
+
+def _without_class_notes(steps: list[dis.Instruction]) -> list[dis.Instruction]:
+    """Leave out how the body of a class stores its docstring and its line number."""
+    stores = {
+        at
+        for at, step in enumerate(steps)
+        if step.opname == "STORE_NAME" and step.argval in ("__doc__", "__firstlineno__")
+        if steps[at - 1].opname in _CONSTANT_LOADS
+    }
+    return [step for at, step in enumerate(steps) if not {at, at + 1} & stores]
+
+
+def _outline(code: types.CodeType, steps: Sequence[dis.Instruction]) -> tuple[Any, ...]:
+    """Return the operations, with their numbers instead of their offsets, and the signature."""
+    operations: list[tuple[str, Any]] = []
+    offsets: list[int] = []
+    for step in steps:
+        operations += (added := _describe_operations(step))
+        offsets += [step.offset] * len(added)
+    number_of = functools.partial(bisect.bisect_left, offsets)
+    jumps = [number_of(step.argval) for step in steps if step.opcode in _JUMPS]
+    handlers = [
+        (number, number_of(entry.target), entry.depth, entry.lasti)
+        for entry in getattr(dis.Bytecode(code), "exception_entries", ())
+        for number in range(number_of(entry.start), number_of(entry.end))
+    ]
+    signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
+    names = code.co_name, code.co_varnames, code.co_freevars, code.co_cellvars
+    return operations, (jumps, handlers), signature, names, code.co_flags & ~_IGNORED_FLAGS
+
+
+def _describe_operations(step: dis.Instruction) -> list[tuple[str, Any]]:
+    if step.opname in _JOINED:
+        return [*zip(_JOINED[step.opname], step.argval, strict=True)]
+    if step.opcode in dis.hasconst or step.opcode in _JUMPS:
+        return [(step.opname, None)]
+    if step.opcode in dis.hasname:
+        return [(step.opname, step.argrepr)]
+    return [(step.opname, step.argval if step.opcode in dis.haslocal else step.arg)]
+
+
+def _iter_read_globals(steps: Sequence[dis.Instruction]) -> Iterator[tuple[str, ...]]:
+    path: list[str] = []
+    for step in steps:
+        if path and step.opname in _ATTRIBUTE_LOADS:
+            path.append(step.argval)
+            continue
+        if path:
+            yield tuple(path)
+        is_global = step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
+        path = [step.argval] if is_global else []
+
+
+def _iter_imported_by_call(steps: Sequence[dis.Instruction]) -> Iterator[str | None]:
+    steps = [step for step in steps if step.opname != "PUSH_NULL"]
+    for at, step in enumerate(steps):
+        is_load = step.opname.startswith("LOAD_") and step.opcode not in dis.hasconst
+        if is_load and step.argval in IMPORTING_FUNCTIONS:
+            name, *after = steps[at + 1 : at + 3]
+            is_literal = name.opname == "LOAD_CONST" and type(name.argval) is str
+            is_alone = bool(after) and "CALL" in after[0].opname
+            yield name.argval if is_literal and is_alone else None
