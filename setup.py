@@ -8,7 +8,7 @@ from setuptools import Extension, setup
 
 PARTS = (
     *("allocator", "cells", "collect", "column_groups", "csv_parser", "dates"),
-    *("dicts", "keys", "lines", "lists", "lookup", "maps"),
+    *("dicts", "hashing", "keys", "lines", "lists", "lookup", "maps"),
     *("pairs", "pickles", "rows", "sampler", "scan_arrow", "scan_json"),
     *("scan_text", "shared_texts", "support", "table", "table_type", "text_cache"),
     "values",

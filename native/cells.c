@@ -4,11 +4,6 @@
 
 #include <math.h>
 
-#include "column_groups.h"
-#include "scan_arrow.h"
-#include "scan_json.h"
-#include "scan_text.h"
-
 #define NUMBER_BYTES_MAX 63
 #define DIGITS_MAX 19      /* as many as always fit in 64 bits without a sign */
 #define EXACT_POWER_MAX 22 /* the largest power of 10 that is a float */
@@ -280,17 +275,8 @@ static PyType_Spec spec = {
     .slots = slots,
 };
 
-static PyMethodDef scanners[] = {
-    {"scan_lines", scan_lines, METH_VARARGS, NULL},
-    {"scan_csv", scan_csv, METH_VARARGS, NULL},
-    {"scan_json", scan_json, METH_VARARGS, NULL},
-    {"scan_arrow", scan_arrow, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
-};
-
 int
-add_columns(PyObject *module)
+add_cells_type(PyObject *module)
 {
-    int failed = add_type(module, &spec) < 0 || add_column_groups_type(module) < 0;
-    return failed ? -1 : PyModule_AddFunctions(module, scanners);
+    return add_type(module, &spec);
 }

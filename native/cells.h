@@ -123,7 +123,7 @@ RowEnd parse_number(const char *at, const char *end, Cell *number);
 /* Whether this is a Cells. 0: an exception. */
 int is_cells(PyObject *module, PyObject *object);
 
-/* Add the type, the scanners and ColumnGroups to the module. -1: an exception. */
-int add_columns(PyObject *module);
+/* Add the type to the module. -1: an exception. */
+int add_cells_type(PyObject *module);
 
 #endif

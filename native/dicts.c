@@ -2,6 +2,7 @@
 
 #include "dicts.h"
 #include "keys.h"
+#include "table.h"
 #ifdef __linux__
 #include <sys/mman.h>
 #include <unistd.h>

@@ -11,6 +11,7 @@
 #include "allocator.h"
 #include "cells.h"
 #include "collect.h"
+#include "column_groups.h"
 #include "csv_parser.h"
 #include "dates.h"
 #include "lines.h"
@@ -20,10 +21,21 @@
 #include "pairs.h"
 #include "rows.h"
 #include "sampler.h"
+#include "scan_arrow.h"
+#include "scan_json.h"
+#include "scan_text.h"
 #include "table_type.h"
 
 /* Increase this when the arguments or results of a function change; util/native.py accepts no other version. */
 #define VERSION 18
+
+static PyMethodDef scanners[] = {
+    {"scan_lines", scan_lines, METH_VARARGS, NULL},
+    {"scan_csv", scan_csv, METH_VARARGS, NULL},
+    {"scan_json", scan_json, METH_VARARGS, NULL},
+    {"scan_arrow", scan_arrow, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
 
 static int
 init_module(PyObject *module)
@@ -33,7 +45,8 @@ init_module(PyObject *module)
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0;
-    failed = failed || add_columns(module) < 0;
+    failed = failed || add_cells_type(module) < 0 || add_column_groups_type(module) < 0;
+    failed = failed || PyModule_AddFunctions(module, scanners) < 0;
     failed = failed || add_sampler(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;

@@ -11,6 +11,11 @@
 
 #include "pickles.h"
 
+/* The type of the numbers in each position of some keys, as an opcode; 0: there was none yet. */
+typedef struct {
+    unsigned char opcodes[32];
+} NumberTypes;
+
 /* Whether an object needs no stand-in (execution/shuffle/keys.py): hashing it cannot fail or run Python code, and
  * equal keys are equal in every process. Unlike the functions below, this is for keys that stay objects. */
 int is_plain_key(PyObject *key);

@@ -1,6 +1,7 @@
 /* See lookup.h. */
 
 #include "lookup.h"
+#include "hashing.h"
 
 typedef struct {
     uint32_t tag, key, value; /* key 0: the place is free */

@@ -4,7 +4,7 @@
 #define MAP_REDUCE_NUMBERING_H
 
 #include "cells.h"
-#include "table.h"
+#include "hashing.h"
 
 typedef struct {
     uint32_t hash;

@@ -577,68 +577,6 @@ value_of_pickle(const char *data, const char **end)
     return value;
 }
 
-static char *
-put_number(char *at, uint64_t number, int bytes)
-{
-    for (int place = 0; place < bytes; place++) {
-        *at++ = (char)(number >> 8 * place);
-    }
-    return at;
-}
-
-static char *
-put_data(char *at, const char *data, size_t bytes, int short_sign, int long_sign)
-{
-    int is_short = bytes < 256;
-    *at++ = (char)(is_short ? short_sign : long_sign);
-    at = put_number(at, bytes, is_short ? 1 : 4);
-    memcpy(at, data, bytes);
-    return at + bytes;
-}
-
-static char *
-put_text(char *at, const char *text, size_t bytes)
-{
-    return put_data(at, text, bytes, SHORT_TEXT, TEXT);
-}
-
-static char *
-put_key(char *at, const Slot *slot)
-{
-    char room[16];
-    const char *text = characters_of(slot, room);
-    size_t bytes = bytes_of(slot->kind);
-    if (is_item(slot->kind)) {
-        return (char *)memcpy(at, text, bytes) + bytes;
-    }
-    int ascii = bytes <= 16 ? ((slot->a | slot->b) & 0x8080808080808080u) == 0 : is_ascii(text, (Py_ssize_t)bytes);
-    if (width_of(slot->kind) == 1 && ascii) {
-        return put_text(at, text, bytes);
-    }
-    PyObject *key = key_of(slot);
-    PyObject *encoded = key == NULL ? NULL : PyUnicode_AsEncodedString(key, "utf-8", "surrogatepass");
-    Py_XDECREF(key);
-    if (encoded == NULL) {
-        return NULL;
-    }
-    at = put_text(at, PyBytes_AS_STRING(encoded), (size_t)PyBytes_GET_SIZE(encoded));
-    Py_DECREF(encoded);
-    return at;
-}
-
-static char *
-put_value(char *at, int64_t value)
-{
-    int bytes = value < INT32_MIN || value > INT32_MAX ? 8
-                : value < 0 || value > UINT16_MAX      ? 4
-                : value > UINT8_MAX                    ? 2 : 1;
-    *at++ = (char)(bytes == 8 ? LONG : bytes == 4 ? INT4 : bytes == 2 ? INT2 : INT1);
-    if (bytes == 8) {
-        *at++ = 8;
-    }
-    return put_number(at, (uint64_t)value, bytes);
-}
-
 char *
 put_mark(char *at)
 {
@@ -675,40 +613,6 @@ finish_pickle(PyObject *made, char *to, int lists)
     put_number(start + 3, (uint64_t)(to - start - HEAD_BYTES), 8);
     _PyBytes_Resize(&made, to - start);
     return made;
-}
-
-PyObject *
-pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
-{
-    size_t most = HEAD_BYTES + 16;
-    for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
-        most += 2 * bytes_of(slots[at]->kind) + 15; /* two bytes of UTF-8 for one of Latin-1, at most */
-    }
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most);
-    if (made == NULL) {
-        return NULL;
-    }
-    char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
-    for (Py_ssize_t at = 0; at < count; at++) {
-        const Slot *later = slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at];
-        __builtin_prefetch(bytes_of(later->kind) > 16 ? (const void *)(uintptr_t)later->b : later);
-        to = put_key(to, slots[at]);
-        if (to == NULL) {
-            Py_DECREF(made);
-            return NULL;
-        }
-    }
-    to = put_end_of_list(to);
-    if (counts) {
-        to = put_empty_list(to);
-    }
-    to = put_mark(to);
-    for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
-        to = put_value(to, slots[at]->sum);
-    }
-    return finish_pickle(made, put_end_of_list(to), counts ? 3 : 2);
 }
 
 int

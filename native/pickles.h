@@ -1,4 +1,4 @@
-/* Fast writing and reading of pickled lists, from a table or from Python's objects.
+/* Fast writing and reading of pickled lists.
  *
  * Map outputs hold (keys, counts, values), and results hold (keys, values). They are written as pickle writes
  * them, with two differences that pickle accepts: all items of a list are appended at once, not a thousand at a
@@ -18,7 +18,6 @@
 #define MAP_REDUCE_PICKLES_H
 
 #include "opcodes.h"
-#include "table.h"
 #include "shared_texts.h"
 
 typedef struct {
@@ -32,11 +31,14 @@ int has_lists(const char *data, const char *end, int counts, Lists *lists);
 
 int64_t next_value(Lists *lists);
 
-/* Return the pickle of these slots as bytes. NULL: an exception. */
-PyObject *pickle_of(Slot *const *slots, Py_ssize_t count, int counts);
-
 /* The value of such a pickle, and where it ends. NULL: an exception or, without one, pickle has to read it. */
 PyObject *value_of_pickle(const char *data, const char **end);
+
+/* An output buffer. A pickle is written up to ``to``, in a bytes object that is usually longer. */
+typedef struct {
+    PyObject *bytes;
+    char *to, *end;
+} OutBuffer;
 
 /* -1: there is no memory, and an exception. */
 int init_out_buffer(OutBuffer *out);
@@ -115,6 +117,45 @@ const char *after_empty_list(const char *at, const char *end);
 
 /* Whether a tuple of so many lists ends there, and the pickle with it. */
 int is_last(const char *at, const char *end, int lists);
+
+/* Write numbers and items where there is room for them, and return their end. */
+static inline char *
+put_number(char *at, uint64_t number, int bytes)
+{
+    for (int place = 0; place < bytes; place++) {
+        *at++ = (char)(number >> 8 * place);
+    }
+    return at;
+}
+
+static inline char *
+put_data(char *at, const char *data, size_t bytes, int short_sign, int long_sign)
+{
+    int is_short = bytes < 256;
+    *at++ = (char)(is_short ? short_sign : long_sign);
+    at = put_number(at, bytes, is_short ? 1 : 4);
+    memcpy(at, data, bytes);
+    return at + bytes;
+}
+
+static inline char *
+put_text(char *at, const char *text, size_t bytes)
+{
+    return put_data(at, text, bytes, SHORT_TEXT, TEXT);
+}
+
+static inline char *
+put_value(char *at, int64_t value)
+{
+    int bytes = value < INT32_MIN || value > INT32_MAX ? 8
+                : value < 0 || value > UINT16_MAX      ? 4
+                : value > UINT8_MAX                    ? 2 : 1;
+    *at++ = (char)(bytes == 8 ? LONG : bytes == 4 ? INT4 : bytes == 2 ? INT2 : INT1);
+    if (bytes == 8) {
+        *at++ = 8;
+    }
+    return put_number(at, (uint64_t)value, bytes);
+}
 
 /* Write the opcodes around items. finish_pickle() writes the head, and returns the bytes of a tuple of ``lists`` lists,
  * or of a single list without a tuple. */

@@ -1,8 +1,8 @@
 /* See shared_texts.h. */
 
 #include "shared_texts.h"
+#include "hashing.h"
 #include "lines.h"
-#include "table.h"
 
 #define PLACES_MAX ((size_t)1 << 16)
 #define PICKLED_BYTES_PER_PLACE 64

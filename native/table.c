@@ -1,7 +1,7 @@
 /* See table.h. */
 
 #include "table.h"
-#include "keys.h"
+#include "lines.h"
 
 #include <sys/mman.h>
 
@@ -19,18 +19,6 @@ static size_t
 used_max_of(size_t slots)
 {
     return slots / 8 * 5;
-}
-
-uint64_t
-hash_of_long(const uint64_t seeds[2], const char *at, size_t bytes)
-{
-    const char *last = at + bytes - 16;
-    uint64_t hash = seeds[0] ^ bytes;
-    for (; at < last; at += 16) {
-        hash = mix(read_8(at) ^ seeds[1], read_8(at + 8) ^ hash);
-    }
-    hash = mix(read_8(last) ^ seeds[1], read_8(last + 8) ^ hash);
-    return mix(hash ^ seeds[0], seeds[1] | 1);
 }
 
 static uint64_t
@@ -214,6 +202,64 @@ slot_partition_hash(const Slot *slot, uint64_t prime)
         return hash == -1 ? UINT64_MAX : partition_hash(hash, prime);
     }
     return partition_hash(bytes ? PyHash_GetFuncDef()->hash(key, (Py_ssize_t)bytes) : 0, prime);
+}
+
+static char *
+put_key(char *at, const Slot *slot)
+{
+    char room[16];
+    const char *text = characters_of(slot, room);
+    size_t bytes = bytes_of(slot->kind);
+    if (is_item(slot->kind)) {
+        return (char *)memcpy(at, text, bytes) + bytes;
+    }
+    int ascii = bytes <= 16 ? ((slot->a | slot->b) & 0x8080808080808080u) == 0 : is_ascii(text, (Py_ssize_t)bytes);
+    if (width_of(slot->kind) == 1 && ascii) {
+        return put_text(at, text, bytes);
+    }
+    PyObject *key = key_of(slot);
+    PyObject *encoded = key == NULL ? NULL : PyUnicode_AsEncodedString(key, "utf-8", "surrogatepass");
+    Py_XDECREF(key);
+    if (encoded == NULL) {
+        return NULL;
+    }
+    at = put_text(at, PyBytes_AS_STRING(encoded), (size_t)PyBytes_GET_SIZE(encoded));
+    Py_DECREF(encoded);
+    return at;
+}
+
+PyObject *
+pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
+{
+    size_t most = HEAD_BYTES + 16;
+    for (Py_ssize_t at = 0; at < count; at++) {
+        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
+        most += 2 * bytes_of(slots[at]->kind) + 15; /* two bytes of UTF-8 for one of Latin-1, at most */
+    }
+    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most);
+    if (made == NULL) {
+        return NULL;
+    }
+    char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
+    for (Py_ssize_t at = 0; at < count; at++) {
+        const Slot *later = slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at];
+        __builtin_prefetch(bytes_of(later->kind) > 16 ? (const void *)(uintptr_t)later->b : later);
+        to = put_key(to, slots[at]);
+        if (to == NULL) {
+            Py_DECREF(made);
+            return NULL;
+        }
+    }
+    to = put_end_of_list(to);
+    if (counts) {
+        to = put_empty_list(to);
+    }
+    to = put_mark(to);
+    for (Py_ssize_t at = 0; at < count; at++) {
+        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
+        to = put_value(to, slots[at]->sum);
+    }
+    return finish_pickle(made, put_end_of_list(to), counts ? 3 : 2);
 }
 
 void

@@ -28,7 +28,8 @@
 #ifndef MAP_REDUCE_TABLE_H
 #define MAP_REDUCE_TABLE_H
 
-#include "support.h"
+#include "hashing.h"
+#include "keys.h"
 
 typedef struct {
     uint64_t a, b;
@@ -54,17 +55,6 @@ typedef struct {
 } Log;
 
 typedef struct Chunk Chunk;
-
-/* An output buffer. A pickle is written up to ``to``, in a bytes object that is usually longer. */
-typedef struct {
-    PyObject *bytes;
-    char *to, *end;
-} OutBuffer;
-
-/* The type of the numbers in each position of some keys (keys.h), as an opcode; 0: there was none yet. */
-typedef struct {
-    unsigned char opcodes[32];
-} NumberTypes;
 
 typedef struct {
     PyObject_HEAD
@@ -111,58 +101,6 @@ is_item(uint32_t kind)
 {
     return ((kind - 1) & 3) == ITEM_WIDTH >> 1;
 }
-
-static inline uint64_t
-read_8(const char *at)
-{
-    uint64_t result;
-    memcpy(&result, at, 8);
-    return result;
-}
-
-static inline uint64_t
-read_4(const char *at)
-{
-    uint32_t result;
-    memcpy(&result, at, 4);
-    return result;
-}
-
-/* Load up to 16 bytes, padded with zeros, as two numbers. The length of a word is unpredictable, so this avoids
- * branches: it reads the 16 bytes that end with the key, but nothing before ``from``. */
-static inline void
-load_short_key(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
-{
-#if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
-    if (bytes && at + bytes - from >= 16) {
-        const char *last = at + bytes - 16;
-        unsigned __int128 both = (unsigned __int128)read_8(last + 8) << 64 | read_8(last);
-        both >>= 8 * (16 - bytes);
-        *a = (uint64_t)both;
-        *b = (uint64_t)(both >> 64);
-        return;
-    }
-#endif
-    char copy[16] = {0};
-    memcpy(copy, at, bytes);
-    *a = read_8(copy);
-    *b = read_8(copy + 8);
-}
-
-static inline uint64_t
-mix(uint64_t x, uint64_t y)
-{
-    unsigned __int128 product = (unsigned __int128)x * y;
-    return (uint64_t)product ^ (uint64_t)(product >> 64);
-}
-
-static inline uint64_t
-hash_of_short(const uint64_t seeds[2], uint64_t a, uint64_t b, uint32_t kind)
-{
-    return mix(mix(a ^ seeds[0], b ^ seeds[1]) ^ kind, seeds[1] | 1);
-}
-
-uint64_t hash_of_long(const uint64_t seeds[2], const char *at, size_t bytes);
 
 /* Append a pair to the current group, which has room for GROUP pairs. The memory from ``from`` up to the key must
  * be readable. */
@@ -214,5 +152,8 @@ const char *characters_of(const Slot *slot, char room[16]);
 
 /* partition_hash() for the key of a slot. UINT64_MAX: an exception. */
 uint64_t slot_partition_hash(const Slot *slot, uint64_t prime);
+
+/* Return the pickle of these slots as bytes; with an empty list of counts, or without. NULL: an exception. */
+PyObject *pickle_of(Slot *const *slots, Py_ssize_t count, int counts);
 
 #endif

@@ -1,6 +1,7 @@
 /* See values.h. */
 
 #include "values.h"
+#include "hashing.h"
 
 /* Only a few of the objects that can be large are remembered, because this keeps them alive. */
 #define KNOWN_LARGE 8

@@ -3,7 +3,7 @@
 #ifndef MAP_REDUCE_WORDS_H
 #define MAP_REDUCE_WORDS_H
 
-#include "table.h"
+#include "hashing.h"
 
 /* As str.isspace() has it, for ASCII. */
 static inline int

@@ -1,0 +1,61 @@
+/* Loads the bytes of keys as numbers, and hashes them. The seeds are random, so nobody can choose keys that collide. */
+
+#ifndef MAP_REDUCE_HASHING_H
+#define MAP_REDUCE_HASHING_H
+
+#include "support.h"
+
+static inline uint64_t
+read_8(const char *at)
+{
+    uint64_t result;
+    memcpy(&result, at, 8);
+    return result;
+}
+
+static inline uint64_t
+read_4(const char *at)
+{
+    uint32_t result;
+    memcpy(&result, at, 4);
+    return result;
+}
+
+/* Load up to 16 bytes, padded with zeros, as two numbers. The length of a word is unpredictable, so this avoids
+ * branches: it reads the 16 bytes that end with the key, but nothing before ``from``. */
+static inline void
+load_short_key(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
+{
+#if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
+    if (bytes && at + bytes - from >= 16) {
+        const char *last = at + bytes - 16;
+        unsigned __int128 both = (unsigned __int128)read_8(last + 8) << 64 | read_8(last);
+        both >>= 8 * (16 - bytes);
+        *a = (uint64_t)both;
+        *b = (uint64_t)(both >> 64);
+        return;
+    }
+#endif
+    char copy[16] = {0};
+    memcpy(copy, at, bytes);
+    *a = read_8(copy);
+    *b = read_8(copy + 8);
+}
+
+static inline uint64_t
+mix(uint64_t x, uint64_t y)
+{
+    unsigned __int128 product = (unsigned __int128)x * y;
+    return (uint64_t)product ^ (uint64_t)(product >> 64);
+}
+
+static inline uint64_t
+hash_of_short(const uint64_t seeds[2], uint64_t a, uint64_t b, uint32_t kind)
+{
+    return mix(mix(a ^ seeds[0], b ^ seeds[1]) ^ kind, seeds[1] | 1);
+}
+
+/* The hash of more than 16 bytes. */
+uint64_t hash_of_long(const uint64_t seeds[2], const char *at, size_t bytes);
+
+#endif
