@@ -20,7 +20,6 @@
 #include "maps.h"
 #include "pairs.h"
 #include "rows.h"
-#include "sampler.h"
 #include "scan_arrow.h"
 #include "scan_json.h"
 #include "scan_text.h"
@@ -47,7 +46,6 @@ init_module(PyObject *module)
     failed = failed || add_allocator_functions(module) < 0;
     failed = failed || add_cells_type(module) < 0 || add_column_groups_type(module) < 0;
     failed = failed || PyModule_AddFunctions(module, scanners) < 0;
-    failed = failed || add_sampler(module) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;
     return failed || add_line_functions(module) < 0 || add_maps(module) < 0 ? -1 : 0;
 }

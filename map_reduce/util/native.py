@@ -236,20 +236,6 @@ class Compiled(CompiledColumns, Protocol):
         longer. They save up to a tenth of the processor time of a task. Does nothing except on
         Linux."""
 
-    def start_sampling(self, interval_s: float, /) -> bool:
-        """Sample this thread after each interval of its processor time (``native/sampler.h``).
-        False: this system cannot, or sampling was started before."""
-
-    def is_sampling(self) -> bool:
-        """Whether sampling was started, and user code has not taken its signal over since."""
-
-    def take_sample(self) -> tuple[int, bool, tuple[int, ...]] | None:
-        """Return the oldest sample, or None: the number of intervals that it stands for, whether a
-        :meth:`Reading` was running, and the ``id`` of the globals of the innermost frames."""
-
-    def Reading(self, iterator: Iterator[Any], /) -> Iterator[Any]:
-        """Return an iterator with the same items, whose time is marked in samples."""
-
     def load_lists(self, data: bytes | memoryview, /) -> Any:
         """Return the value of a pickle that ``dump_lists``, a table or pairs have made. None if
         pickle has to read it. Equal ints can be one object."""

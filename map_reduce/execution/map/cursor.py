@@ -28,7 +28,6 @@ from map_reduce.execution.batches import (
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.profiler import as_reading
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -82,7 +81,7 @@ class SplitCursor:
         """
         window = self._tracker.window
         self._clear_note()
-        for part in as_reading(window.parts(self._batches, sizer)):
+        for part in window.parts(self._batches, sizer):
             batch, values = part.batch, iter(part.batch.values)
             remainder = RemainingRecords(values)
             if not window.enter(part, remainder):
@@ -93,7 +92,7 @@ class SplitCursor:
             self._tracker.enter(
                 BatchProgress(self.records, len(batch.values), remainder, name, *sizes)
             )
-            yield keys, as_reading(values)
+            yield keys, values
             self._clear_note()
             given_back, self.bytes_in = window.leave()
             self.records += len(batch.values) - given_back

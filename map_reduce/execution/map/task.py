@@ -39,7 +39,6 @@ from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector
 from map_reduce.execution.map.wrappers import SkippingMap, TracingMap
-from map_reduce.execution.profiler import as_reading
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
@@ -130,7 +129,7 @@ class MapPhase:
         chunks = read_text_chunks(self._work.split, self._block)
         if self._reader is not None and isinstance(self._work, MapWork):
             chunks = self._reader.read_text(self._work.first, self._tracker.window, chunks)
-        counter.run(as_reading(chunks))
+        counter.run(chunks)
         return MappedSplit(collector.finish(), counter.records, counter.bytes_in)
 
     def _map_fast(self) -> MappedSplit:

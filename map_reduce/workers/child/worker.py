@@ -42,7 +42,6 @@ from map_reduce.execution.profiler import (
     Activity,
     Profile,
     TimeSampler,
-    start_timer,
 )
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
@@ -172,7 +171,6 @@ class WorkerProcess:
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
-        timer = start_timer()
         leftovers: Leftovers | None = None
         while True:
             run = _claim(self._inbox.get())
@@ -185,7 +183,7 @@ class WorkerProcess:
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
-            watch = TimeSampler(timer, profile, self._watch.waits_in)
+            watch = TimeSampler(profile)
             self._tracker, self._watch = self._trackers.get(run.number) or ProgressTracker(), watch
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
@@ -240,7 +238,7 @@ class WorkerProcess:
         if trace is not None:
             trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
-        watch.end(began_s + wall_s)
+        watch.end()
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         calls = run.order.work.calls if isinstance(run.order.work, MapWork) else None
         concurrency = 0 if calls is None else calls.limits.concurrency
