@@ -8,22 +8,17 @@ import os
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from map_reduce.cli.flags import NETWORK_HOSTS_MAX
 from map_reduce.errors import ConfigError
 from map_reduce.transport.credentials import describe
 from map_reduce.transport.roles import Role
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.transport import authority
-else:  # it needs an extra, but `show` does not
-    authority = LazyModule("map_reduce.transport.authority")
 
 
 def init_authority(options: argparse.Namespace) -> int:
     """Make the certificate authority of a cluster."""
+    from map_reduce.transport import authority  # late: it needs an extra, but `show` does not
+
     folder = _certs_folder(options)
     authority.make_authority(folder)
     print(
@@ -36,6 +31,8 @@ def init_authority(options: argparse.Namespace) -> int:
 
 def issue_certs(options: argparse.Namespace) -> int:
     """Make the certificates of a node or a client."""
+    from map_reduce.transport import authority
+
     if bool(options.name) == bool(options.client):
         raise ConfigError("name either a NODE, or a client with --client NAME")
     if options.days < 1:
@@ -61,6 +58,8 @@ def issue_certs(options: argparse.Namespace) -> int:
 
 def renew_certs(options: argparse.Namespace) -> int:
     """Renew the certificates that expire soon or have expired."""
+    from map_reduce.transport import authority
+
     if options.days < 1:
         raise ConfigError(f"--days is {options.days}; it must be at least 1")
     for target in authority.renew_due(_certs_folder(options), options.within, options.days):
@@ -70,6 +69,8 @@ def renew_certs(options: argparse.Namespace) -> int:
 
 def roll_over_authority(options: argparse.Namespace) -> int:
     """Begin or finish the replacement of the authority."""
+    from map_reduce.transport import authority
+
     folder = _certs_folder(options)
     folders = authority.finish_roll_over(folder) if options.finish else authority.roll_over(folder)
     if options.finish:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -128,3 +129,13 @@ def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
         metavar="FOLDER",
         help=f"folder with certificates of a {whose} (MR_CERTS_FOLDER)",
     )
+
+
+def command_in(module: str, function: str) -> Callable[[argparse.Namespace], int]:
+    """Return a command that imports its module of ``cli`` only when it runs."""
+
+    def run(options: argparse.Namespace) -> int:
+        status: int = getattr(import_module(f"map_reduce.cli.{module}"), function)(options)
+        return status
+
+    return run

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce._version import VERSION
 from map_reduce.cli.command_groups import list_in_groups
@@ -19,39 +19,12 @@ from map_reduce.cli.flags import (
     add_cluster_flags,
     add_job_argument,
     add_output_flags,
+    command_in,
 )
 from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.cli.run_flags import add_run_command
 from map_reduce.cli.up_parser import add_up_and_down
 from map_reduce.util.arguments import StoreOnce
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.cli import cache as cache_commands
-    from map_reduce.cli import certs as certs_commands
-    from map_reduce.cli import cluster as cluster_commands
-    from map_reduce.cli import dashboard as dashboard_command
-    from map_reduce.cli import doctor as doctor_command
-    from map_reduce.cli import health as health_commands
-    from map_reduce.cli import history as history_commands
-    from map_reduce.cli import jobs as jobs_commands
-    from map_reduce.cli import node as node_command
-    from map_reduce.cli import run as run_command
-    from map_reduce.cli import status as status_command
-    from map_reduce.cli import use as use_command
-else:
-    cache_commands = LazyModule("map_reduce.cli.cache")
-    certs_commands = LazyModule("map_reduce.cli.certs")
-    cluster_commands = LazyModule("map_reduce.cli.cluster")
-    dashboard_command = LazyModule("map_reduce.cli.dashboard")
-    doctor_command = LazyModule("map_reduce.cli.doctor")
-    health_commands = LazyModule("map_reduce.cli.health")
-    history_commands = LazyModule("map_reduce.cli.history")
-    jobs_commands = LazyModule("map_reduce.cli.jobs")
-    node_command = LazyModule("map_reduce.cli.node")
-    run_command = LazyModule("map_reduce.cli.run")
-    status_command = LazyModule("map_reduce.cli.status")
-    use_command = LazyModule("map_reduce.cli.use")
 
 NODE_DAYS = 365
 """Days that a new certificate is valid, by default."""
@@ -66,7 +39,7 @@ def build_parser() -> Parser:
     parser = Parser(prog="map-reduce", description="MapReduce on a ring of equal nodes.")
     parser.add_argument("--version", action="version", version=f"map-reduce {VERSION}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    add_run_command(commands).set_defaults(command=lambda options: run_command.run_job(options))
+    add_run_command(commands).set_defaults(command=command_in("run", "run_job"))
     _add_job_commands(commands)
     _add_cache(commands)
     add_up_and_down(commands)
@@ -82,7 +55,7 @@ def _add_cache(commands: Any) -> None:
     """Add the commands that list and clear the cache."""
     cache = commands.add_parser("cache", help="list or clear the cache")
     cache.add_argument("--json", action="store_true", help="print JSON for programs")
-    cache.set_defaults(command=lambda options: cache_commands.list_cache(options))
+    cache.set_defaults(command=command_in("cache", "list_cache"))
     # Defaults of the action would replace the flags that stand before it.
     clear = cache.add_subparsers(metavar="ACTION").add_parser(
         "clear", help="delete entries", argument_default=argparse.SUPPRESS
@@ -90,7 +63,7 @@ def _add_cache(commands: Any) -> None:
     clear.add_argument(
         "name", nargs="?", default=None, metavar="NAME", help="only those of jobs with this name"
     )
-    clear.set_defaults(command=lambda options: cache_commands.clear_cache(options))
+    clear.set_defaults(command=command_in("cache", "clear_cache"))
     for command in (cache, clear):
         add_cluster_flags(command)
         command.add_argument(
@@ -107,17 +80,17 @@ def _add_job_commands(commands: Any) -> None:
     jobs.add_argument("--scripts", action="store_true", help="list jobs that ran inside scripts")
     add_cluster_flags(jobs)
     jobs.add_argument("--json", action="store_true", help="print JSON for programs")
-    jobs.set_defaults(command=lambda options: history_commands.list_jobs(options))
+    jobs.set_defaults(command=command_in("history", "list_jobs"))
 
     show = commands.add_parser("show", help="show everything that is known about a job")
     add_job_argument(show)
     show.add_argument("--json", action="store_true", help="print JSON for programs")
-    show.set_defaults(command=lambda options: history_commands.show_job(options))
+    show.set_defaults(command=command_in("history", "show_job"))
 
     logs = commands.add_parser("logs", help="show the output that a job has printed")
     logs.add_argument("--follow", action="store_true", help="continue until the job has ended")
     add_job_argument(logs)
-    logs.set_defaults(command=lambda options: history_commands.show_logs(options))
+    logs.set_defaults(command=command_in("history", "show_logs"))
 
     replay = commands.add_parser(
         "replay", help="call a function again with the record that it failed at"
@@ -134,7 +107,7 @@ def _add_job_commands(commands: Any) -> None:
         help="choose another record that failed",
     )
     add_job_argument(replay)
-    replay.set_defaults(command=lambda options: history_commands.replay_failure(options))
+    replay.set_defaults(command=command_in("history", "replay_failure"))
 
     cancel = commands.add_parser("cancel", help="stop a job")
     release = commands.add_parser("release", help="stop a job, and delete its data and results")
@@ -142,9 +115,9 @@ def _add_job_commands(commands: Any) -> None:
     for command in (cancel, release, fetch):
         add_job_argument(command)
     add_output_flags(fetch)
-    cancel.set_defaults(command=lambda options: jobs_commands.cancel_job(options))
-    release.set_defaults(command=lambda options: jobs_commands.release_job(options))
-    fetch.set_defaults(command=lambda options: jobs_commands.fetch_results(options))
+    cancel.set_defaults(command=command_in("jobs", "cancel_job"))
+    release.set_defaults(command=command_in("jobs", "release_job"))
+    fetch.set_defaults(command=command_in("jobs", "fetch_results"))
 
 
 def _add_cluster_commands(commands: Any) -> None:
@@ -154,12 +127,12 @@ def _add_cluster_commands(commands: Any) -> None:
     cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
     cluster.add_argument("--slots", type=int, help="number of worker processes of each node")
     cluster.add_argument("--detach", action="store_true", help="run the cluster in the background")
-    cluster.set_defaults(command=lambda options: cluster_commands.start_cluster(options))
+    cluster.set_defaults(command=command_in("cluster", "start_cluster"))
 
     status = commands.add_parser("status", help="show the nodes of a cluster and their jobs")
     add_cluster_flags(status)
     status.add_argument("--json", action="store_true", help="print JSON for programs")
-    status.set_defaults(command=lambda options: status_command.show_status(options))
+    status.set_defaults(command=command_in("status", "show_status"))
 
     ring = commands.add_parser("ring", help="check whether a cluster is healthy")
     add_cluster_flags(ring)
@@ -175,7 +148,7 @@ def _add_cluster_commands(commands: Any) -> None:
     ring.add_argument(
         "--accept", action="store_true", help="stop expecting the nodes that are gone"
     )
-    ring.set_defaults(command=lambda options: health_commands.check_ring(options))
+    ring.set_defaults(command=command_in("health", "check_ring"))
 
     ping = commands.add_parser("ping", help="check one node")
     ping.add_argument(
@@ -184,13 +157,13 @@ def _add_cluster_commands(commands: Any) -> None:
     add_certs_flag(ping, "node or client")
     ping.add_argument("--json", action="store_true", help="print JSON for programs")
     ping.add_argument("--alive", action="store_true", help="only check whether the node answers")
-    ping.set_defaults(command=lambda options: health_commands.check_node(options))
+    ping.set_defaults(command=command_in("health", "check_node"))
 
     doctor = commands.add_parser(
         "doctor", help="find problems of this machine and its cluster, and say how to fix them"
     )
     add_cluster_flags(doctor, "node or client")
-    doctor.set_defaults(command=lambda options: doctor_command.diagnose(options))
+    doctor.set_defaults(command=command_in("doctor", "diagnose"))
 
     use = commands.add_parser(
         "use", help="choose the cluster that ServerInterface() and the commands use"
@@ -202,11 +175,11 @@ def _add_cluster_commands(commands: Any) -> None:
     use.add_argument("--nodes", type=int, help="wait until the cluster has this number of nodes")
     use.add_argument("--forget", action="store_true", help="forget the cluster")
     use.add_argument("--source", default="", help=argparse.SUPPRESS)
-    use.set_defaults(command=lambda options: use_command.choose_cluster(options))
+    use.set_defaults(command=command_in("use", "choose_cluster"))
 
     stop = commands.add_parser("stop", help="stop all nodes of a cluster")
     add_cluster_flags(stop, "node")
-    stop.set_defaults(command=lambda options: cluster_commands.stop_nodes(options))
+    stop.set_defaults(command=command_in("cluster", "stop_nodes"))
 
 
 def _add_node(commands: Any) -> None:
@@ -254,7 +227,9 @@ def _add_node(commands: Any) -> None:
 
 def _run_node(options: argparse.Namespace) -> int:
     fork_if_init_process()  # before the node's imports, whose memory both processes would use
-    return node_command.run_node(options)
+    from map_reduce.cli.node import run_node
+
+    return run_node(options)
 
 
 def _add_dashboard(commands: Any) -> None:
@@ -272,7 +247,7 @@ def _add_dashboard(commands: Any) -> None:
         help="host name or full address of the page behind a proxy",
     )
     command.add_argument("--no-browser", action="store_true", help="only print the link")
-    command.set_defaults(command=lambda options: dashboard_command.open_dashboard(options))
+    command.set_defaults(command=command_in("dashboard", "open_dashboard"))
 
 
 def _add_certs(commands: Any) -> None:
@@ -281,7 +256,7 @@ def _add_certs(commands: Any) -> None:
     actions = certs.add_subparsers(metavar="ACTION", required=True)
 
     init = actions.add_parser("init", help="make the authority of a cluster")
-    init.set_defaults(command=lambda options: certs_commands.init_authority(options))
+    init.set_defaults(command=command_in("certs", "init_authority"))
 
     issue = actions.add_parser("issue", help="make the certificates of a node or a client")
     issue.add_argument("name", nargs="?", metavar="NODE", help="name of the node")
@@ -302,7 +277,7 @@ def _add_certs(commands: Any) -> None:
         help=f"all addresses of a network (at most {NETWORK_HOSTS_MAX})",
     )
     issue.add_argument("--renew", action="store_true", help="replace the existing ones")
-    issue.set_defaults(command=lambda options: certs_commands.issue_certs(options))
+    issue.set_defaults(command=command_in("certs", "issue_certs"))
 
     renew = actions.add_parser(
         "renew", help="renew all certificates that expire soon or have expired"
@@ -314,7 +289,7 @@ def _add_certs(commands: Any) -> None:
         metavar="DAYS",
         help=f"renew all that expire within this number of days (default {DUE_DAYS})",
     )
-    renew.set_defaults(command=lambda options: certs_commands.renew_certs(options))
+    renew.set_defaults(command=command_in("certs", "renew_certs"))
     for action in (issue, renew):
         action.add_argument(
             "--days",
@@ -325,12 +300,12 @@ def _add_certs(commands: Any) -> None:
 
     roll = actions.add_parser("roll-over", help="replace the authority in two steps")
     roll.add_argument("--finish", action="store_true", help="stop trusting the old authority")
-    roll.set_defaults(command=lambda options: certs_commands.roll_over_authority(options))
+    roll.set_defaults(command=command_in("certs", "roll_over_authority"))
 
     show = actions.add_parser(
         "show", help="show the certificates in a folder, and when they expire"
     )
-    show.set_defaults(command=lambda options: certs_commands.show_certs(options))
+    show.set_defaults(command=command_in("certs", "show_certs"))
 
     for action in (init, issue, renew, roll, show):
         action.add_argument(

@@ -9,7 +9,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.exit_status import EXIT_FAILED
@@ -18,17 +18,13 @@ from map_reduce.deployment.hosts import SshHost, parse_host, parse_hosts_file
 from map_reduce.deployment.planning import apply_flags
 from map_reduce.deployment.state import lock_deployment
 from map_reduce.errors import ConfigError
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
-
-if TYPE_CHECKING:
-    from map_reduce.deployment import up
-else:  # it needs an extra, but `down` does not
-    up = LazyModule("map_reduce.deployment.up")
 
 
 def run_up(options: argparse.Namespace) -> int:
     """Set up the cluster, or bring it up to date."""
+    from map_reduce.deployment import up  # late: it needs an extra, but `down` does not
+
     named = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
     changes = {"python_version": PYTHON, **_read_common_flags(options)}
     for name in ("python", "port", "folder"):

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from map_reduce.cli.flags import command_in
 from map_reduce.util.arguments import StoreOnce
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.cli import up as up_commands
-else:
-    up_commands = LazyModule("map_reduce.cli.up")
 
 WAIT_S = 180.0
 
@@ -37,14 +32,14 @@ def add_up_and_down(commands: Any) -> None:
         metavar="NAME=VALUE",
         help="a variable for the nodes, such as MR_SLOTS=4; can be repeated",
     )
-    up.set_defaults(command=lambda options: up_commands.run_up(options))
+    up.set_defaults(command=command_in("up", "run_up"))
 
     down = commands.add_parser("down", help="stop the cluster that up has set up")
     down.add_argument("names", nargs="*", metavar="HOST", help="remove only these hosts")
     down.add_argument(
         "--delete-data", action="store_true", help="also delete data, programs and certificates"
     )
-    down.set_defaults(command=lambda options: up_commands.run_down(options))
+    down.set_defaults(command=command_in("up", "run_down"))
 
     for add in (up.add_argument, down.add_argument):
         add("--ssh", metavar="COMMAND", help="command to use for ssh, such as 'ssh -J gate'")

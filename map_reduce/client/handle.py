@@ -16,26 +16,15 @@ from map_reduce.client.results.fetch import ResultPairs, saved_format
 from map_reduce.errors import JobError, UserCodeError
 from map_reduce.messages import JobStatus, parts_to_splits
 from map_reduce.pickling.broadcast import Broadcast
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     import typing_extensions
 
-    from map_reduce.client import awaiting
-    from map_reduce.client.results import destinations, save
-    from map_reduce.writers import arrow_table, formats, pandas_frames
-
     # Type checkers know defaults, which make a bare ``JobHandle`` valid; Python 3.10 does not.
     K = typing_extensions.TypeVar("K", default=Any)
     V = typing_extensions.TypeVar("V", default=Any)
-else:  # a small job that succeeds needs none of these modules
+else:
     K, V = TypeVar("K"), TypeVar("V")
-    awaiting = LazyModule("map_reduce.client.awaiting")
-    destinations = LazyModule("map_reduce.client.results.destinations")
-    save = LazyModule("map_reduce.client.results.save")
-    arrow_table = LazyModule("map_reduce.writers.arrow_table")
-    pandas_frames = LazyModule("map_reduce.writers.pandas_frames")
-    formats = LazyModule("map_reduce.writers.formats")
 
 
 class JobHandle(JobControl, Generic[K, V]):
@@ -54,6 +43,8 @@ class JobHandle(JobControl, Generic[K, V]):
             raise TypeError("a job is not a dict of its results; job.result() returns that dict")
 
     def __await__(self) -> Generator[Any, None, dict[K, V]]:
+        from map_reduce.client import awaiting
+
         return awaiting.await_result(self).__await__()
 
     def result(self, timeout_s: float | None = None) -> dict[K, V]:
@@ -111,6 +102,8 @@ class JobHandle(JobControl, Generic[K, V]):
             ConfigError: ``names`` has another number of columns, or pyarrow is not installed.
             MapReduceError: others, as :meth:`result` does.
         """
+        from map_reduce.writers import arrow_table
+
         arrow_table.require_pyarrow()  # fails now if it is missing, not after the job has ended
         results = self.result(timeout_s)
         return arrow_table.build_table([*results], [*results.values()], names)
@@ -121,6 +114,8 @@ class JobHandle(JobControl, Generic[K, V]):
         A column of ints with None has floats, as usual in pandas. If floats would round one of
         them, it has the type ``Int64``.
         """
+        from map_reduce.writers import pandas_frames
+
         table = self.to_arrow(names, timeout_s)
         return pandas_frames.to_pandas(table)
 
@@ -186,6 +181,9 @@ class JobHandle(JobControl, Generic[K, V]):
                 already files: in another format, or no longer divisible by keys.
             MapReduceError: others, as :meth:`stream` does.
         """
+        from map_reduce.client.results import destinations, save
+        from map_reduce.writers import formats
+
         if format:
             formats.check_format(format)
         destination = destinations.open_destination(folder, storage_options)

@@ -12,15 +12,9 @@ from typing import TYPE_CHECKING
 
 from map_reduce.errors import NotTrusted
 from map_reduce.session.cluster import LISTED_MAX, Session
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.cluster import findings, health
-    from map_reduce.ring import census
-else:  # most clusters are healthy
-    findings = LazyModule("map_reduce.client.cluster.findings")
-    health = LazyModule("map_reduce.client.cluster.health")
-    census = LazyModule("map_reduce.ring.census")
+    from map_reduce.client.cluster import findings
 
 
 def tell_first_problems(access: Session) -> None:
@@ -33,12 +27,17 @@ def tell_first_problems(access: Session) -> None:
         access.ask_nodes(access.last_members)
         tell_new_problems(access)
     elif not access.last_members and not access.peers.silences:  # the node is in no ring
+        from map_reduce.client.cluster import health
+
         _tell_once(access, health.check_health(access).problems)
 
 
 def tell_new_problems(access: Session) -> None:
     """Tell the problems that the nodes had when they were last asked."""
     if not access.is_quiet and (access.ill_nodes or access.dead_nodes):
+        from map_reduce.client.cluster import findings
+        from map_reduce.ring import census
+
         dead = [
             census.SilentMember(member, str(error), isinstance(error, NotTrusted))
             for member, error in access.dead_nodes.items()
@@ -54,5 +53,7 @@ def _tell_once(access: Session, problems: Iterable[findings.Finding]) -> None:
             access.notices.add(subject)
             new.append(problem)
     if sys.stderr is not None:
+        from map_reduce.client.cluster import findings
+
         for line in findings.format_findings(new):
             print(f"map-reduce: {line}", file=sys.stderr)

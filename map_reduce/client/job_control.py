@@ -27,26 +27,14 @@ from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.user_warnings import warn, warnings_so_far
 
 if TYPE_CHECKING:
-    from map_reduce.client import explain, interrupts, job_warnings, notebook
     from map_reduce.client.explain import Explanation, JobReport
-    from map_reduce.client.history import logs, records, replay
     from map_reduce.client.history.logs import LogLine
     from map_reduce.client.history.records import Skipped
-    from map_reduce.client.results import bad_records as left_out
     from map_reduce.client.results.bad_records import BadRecords
-else:  # a small job that succeeds needs none of these
-    explain = LazyModule("map_reduce.client.explain")
-    interrupts = LazyModule("map_reduce.client.interrupts")
-    notebook = LazyModule("map_reduce.client.notebook")
-    job_warnings = LazyModule("map_reduce.client.job_warnings")
-    left_out = LazyModule("map_reduce.client.results.bad_records")
-    logs = LazyModule("map_reduce.client.history.logs")
-    records = LazyModule("map_reduce.client.history.records")
-    replay = LazyModule("map_reduce.client.history.replay")
 
 log = LazyLogger("map_reduce.client.handle")  # the name that users set levels for
 
@@ -110,6 +98,8 @@ class JobControl(StoredInput):
 
     def _ipython_display_(self) -> None:
         """In a notebook: live progress, then a table of results or the failure."""
+        from map_reduce.client import notebook
+
         get_status = partial(self._monitor.status, tally=True)
         columns = self._PREVIEW_COLUMNS
         notebook.JobCard(self.name, repr(self), get_status, self._preview, columns).show()
@@ -164,6 +154,8 @@ class JobControl(StoredInput):
         While the job runs, these are the ones of finished tasks. :attr:`skipped_total` has the
         total number, and :meth:`bad_records` all of them. Raises as :attr:`state`.
         """
+        from map_reduce.client.history import records
+
         skipped = self._monitor.status(tally=True).tally.skipped
         return [records.Skipped(bad.where, bad.record, bad.error) for bad in skipped]
 
@@ -184,6 +176,8 @@ class JobControl(StoredInput):
             JobError: the job was released with :meth:`release` before they were fetched.
             MapReduceError: others, as :meth:`result` does.
         """
+        from map_reduce.client.results import bad_records as left_out
+
         with self._waiting(timeout_s) as start_s:
             if isinstance(self._bad_records, MapReduceError) and self._monitor.is_released:
                 raise self._bad_records
@@ -211,6 +205,8 @@ class JobControl(StoredInput):
     @property
     def report(self) -> JobReport:
         """What the job has cost so far. Raises as :attr:`state`."""
+        from map_reduce.client import explain
+
         status = self._monitor.status(tally=True)
         time_s = self._monitor.timer.duration_s(status.progress)
         return explain.JobReport.of(status, replicas=self._access.cluster.replicas, time_s=time_s)
@@ -221,6 +217,8 @@ class JobControl(StoredInput):
         :meth:`ServerInterface.explain` estimates the same before a job runs. For a pipeline it
         lists the stages, and shows which were broadcast. Raises as :attr:`state`.
         """
+        from map_reduce.client import explain
+
         status = self._monitor.status(tally=True)
         stacks = status.tally.stacks
         return explain.explain_measured(
@@ -236,6 +234,8 @@ class JobControl(StoredInput):
         Raises:
             ClusterError: no node answers.
         """
+        from map_reduce.client.history import logs
+
         self._access.check_usable()
         return logs.JobLog(self._access, self.id).fetch_new()
 
@@ -256,6 +256,8 @@ class JobControl(StoredInput):
             JobError: the record was not kept; the message says why.
             Exception: what the function raises.
         """
+        from map_reduce.client.history import replay
+
         status = self._monitor.status(tally=True)
         call = replay.select_call(replay.list_failed_calls(status.failure, status.tally), number)
         if self._job is not None:
@@ -311,6 +313,8 @@ class JobControl(StoredInput):
 
     def _on_interrupt(self, interrupt: KeyboardInterrupt) -> None:
         """If the job ends with this process, cancel it and delete its data."""
+        from map_reduce.client import interrupts
+
         running = [self] if self._outlives and self.is_running else []
         interrupts.handle_interrupt(self._access, interrupt, running)
         if self._access.is_embedded:
@@ -327,6 +331,8 @@ class JobControl(StoredInput):
         """
         status = self._monitor.wait(start_s, timeout_s)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
+            from map_reduce.client.history import replay
+
             replay.store_for_replay(
                 self.id, self._job, replay.list_failed_calls(status.failure, status.tally)
             )
@@ -334,6 +340,8 @@ class JobControl(StoredInput):
             self._finish()
             raise to_exception(status.failure)
         if warns and (status.tally.warnings or self.skipped_total):
+            from map_reduce.client import job_warnings
+
             for subject, text in job_warnings.list_warnings(
                 self.id, status.tally, self._access.flags
             ):
@@ -344,6 +352,8 @@ class JobControl(StoredInput):
 
     def _take_over_left_out(self) -> Tally:
         """Wait for the end, and return the tally. The caller warns of what was left out."""
+        from map_reduce.client import job_warnings
+
         self._told.add(job_warnings.left_out_subject(self.id))
         self.wait()
         return self._monitor.status(tally=True).tally
@@ -362,6 +372,8 @@ class JobControl(StoredInput):
             return
         status = self._monitor.status(tally=True)
         if status.failure is None and (status.tally.records_skipped or status.tally.keys_skipped):
+            from map_reduce.client.results import bad_records as left_out
+
             try:
                 self._bad_records = left_out.BadRecords(self._access, status.tally)
             except MapReduceError as error:  # it must not cost the results; bad_records raises it

@@ -30,16 +30,9 @@ from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
 from map_reduce.messages import JobStatus
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client import explain
-    from map_reduce.client.cache import jobs as cached_jobs
-    from map_reduce.client.inputs import sampling
-else:  # only for estimates
-    explain = LazyModule("map_reduce.client.explain")
-    cached_jobs = LazyModule("map_reduce.client.cache.jobs")
-    sampling = LazyModule("map_reduce.client.inputs.sampling")
 
 NEW_MASTER_S_MAX = 5.0
 """How long a client that attaches waits for a new master to read the job's specification."""
@@ -127,6 +120,9 @@ def estimate_job(
     access: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
+    from map_reduce.client import explain
+    from map_reduce.client.inputs import sampling
+
     data = with_columns(data, column_names(job.map))
     with contextlib.ExitStack() as cleanup:
         for part in pin_inputs(data):
@@ -139,6 +135,8 @@ def estimate_job(
         if job.call_policy is not None:  # its calls are cached one by one, so they are not lost
             submit = partial(submit, records_max=each)
         elif job.options.cache:
+            from map_reduce.client.cache import jobs as cached_jobs
+
             job, sources = _describe(access, job, data)
             reuse = cached_jobs.forecast_reuse(access, job, sources, slots)
             job = replace(job, options=replace(job.options, cache=False))

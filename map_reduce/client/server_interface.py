@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TextIO, cast, overload
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
-from map_reduce.util.lazy import LazyModule
+from map_reduce.errors import ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
 if TYPE_CHECKING:
@@ -26,30 +26,17 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from map_reduce import errors
     from map_reduce import job as job_api
-    from map_reduce.client import (
-        attached_dataset,
-        handle,
-        health_notice,
-        interrupts,
-        launch,
-        submission,
-        task_output,
-    )
-    from map_reduce.client.cluster import health as cluster_health
-    from map_reduce.client.cluster import jobs as cluster_jobs
+    from map_reduce.client import launch
     from map_reduce.client.cluster.health import ClusterHealth
     from map_reduce.client.cluster.jobs import JobInfo
-    from map_reduce.client.dashboard import serving
     from map_reduce.client.dashboard.server import DashboardServer
     from map_reduce.client.explain import Explanation
     from map_reduce.client.handle import JobHandle
-    from map_reduce.client.history import listing, records, sources
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset
     from map_reduce.client.job_control import JobControl
-    from map_reduce.client.pipeline import collection, runner, staged_jobs
+    from map_reduce.client.pipeline import runner
     from map_reduce.client.pipeline.collection import Pipeline
     from map_reduce.client.signatures import (
         InKey,
@@ -68,25 +55,6 @@ if TYPE_CHECKING:
     from map_reduce.files import Files
     from map_reduce.job import MapFunction, Options, ReduceFunction
     from map_reduce.session.cluster import Session
-else:
-    errors = LazyModule("map_reduce.errors")
-    job_api = LazyModule("map_reduce.job")
-    attached_dataset = LazyModule("map_reduce.client.attached_dataset")
-    handle = LazyModule("map_reduce.client.handle")
-    health_notice = LazyModule("map_reduce.client.health_notice")
-    collection = LazyModule("map_reduce.client.pipeline.collection")
-    runner = LazyModule("map_reduce.client.pipeline.runner")
-    staged_jobs = LazyModule("map_reduce.client.pipeline.staged_jobs")
-    submission = LazyModule("map_reduce.client.submission")
-    interrupts = LazyModule("map_reduce.client.interrupts")
-    launch = LazyModule("map_reduce.client.launch")
-    task_output = LazyModule("map_reduce.client.task_output")
-    cluster_health = LazyModule("map_reduce.client.cluster.health")
-    cluster_jobs = LazyModule("map_reduce.client.cluster.jobs")
-    serving = LazyModule("map_reduce.client.dashboard.serving")
-    listing = LazyModule("map_reduce.client.history.listing")
-    records = LazyModule("map_reduce.client.history.records")
-    sources = LazyModule("map_reduce.client.history.sources")
 
 DATASET_TTL_S = 86_400.0
 
@@ -139,6 +107,8 @@ class ServerInterface:
         self._access, self.where = open_session(address, certs, slots)
         self._access.is_quiet = quiet
         if self._access.is_embedded:
+            from map_reduce.client import task_output
+
             self._access.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
@@ -152,6 +122,8 @@ class ServerInterface:
         if not quiet and sys.stderr is not None:
             print(f"map-reduce: {self.where}", file=sys.stderr)
             if not self._access.is_embedded:
+                from map_reduce.client import health_notice
+
                 health_notice.tell_first_problems(self._access)
 
     @property
@@ -249,6 +221,9 @@ class ServerInterface:
             InputError: the data cannot be read; the message names the file or item.
             ClusterError: the cluster does not answer, or did not begin the job within 60 s.
         """
+        from map_reduce import job as job_api
+        from map_reduce.client import launch
+
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._access.check_usable()
@@ -302,6 +277,8 @@ class ServerInterface:
                 or a job, its (key, value) pairs. A list of pipelines gives the items of all.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
+        from map_reduce.client.pipeline import collection
+
         return collection.read(self._pipelines(), data, options)
 
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
@@ -317,9 +294,13 @@ class ServerInterface:
             InputError: the data cannot be read; the message names the file or item.
             ClusterError: the cluster does not answer, or did not store it.
         """
+        from map_reduce.client import launch
+
         return self._store_dataset(launch.dataset_job(name, ttl_s), data)
 
     def _store_dataset(self, job: job_api.Job, data: Any) -> Dataset:
+        from map_reduce.client import launch
+
         self._access.check_usable()
         with one_run(), self._reporting_interrupt("the dataset was not stored"):
             return launch.store_dataset(self._access, job, data, keeper=self)
@@ -353,10 +334,11 @@ class ServerInterface:
             FunctionError, InputError, ClusterError: as :meth:`startup` does.
             UserCodeError: as :meth:`JobHandle.result` does.
         """
+        from map_reduce import job as job_api
+        from map_reduce.client import launch
+
         if not 0 < sample <= 1:
-            raise errors.ConfigError(
-                f"sample is {sample!r}; it is a share of the input, such as 0.01"
-            )
+            raise ConfigError(f"sample is {sample!r}; it is a share of the input, such as 0.01")
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
         self._access.check_usable()
         with one_run(), self._reporting_interrupt("nothing runs on"):
@@ -378,6 +360,9 @@ class ServerInterface:
             JobLostError: no node knows the job: it was released, or its results have expired.
             ClusterError: the cluster does not answer.
         """
+        from map_reduce.client import attached_dataset, handle, launch
+        from map_reduce.client.cluster import jobs as cluster_jobs
+
         access = self._settled()
         access.with_retries(access.members)
         job_id = cluster_jobs.find_job(access, job_id)
@@ -393,6 +378,8 @@ class ServerInterface:
 
         Jobs whose results were released are missing: see :meth:`history`.
         """
+        from map_reduce.client.cluster import jobs as cluster_jobs
+
         return cluster_jobs.list_cluster_jobs(self._settled())
 
     def health(self) -> ClusterHealth:
@@ -400,6 +387,8 @@ class ServerInterface:
 
         If no node answers, that is one of the problems, and no exception.
         """
+        from map_reduce.client.cluster import health as cluster_health
+
         self._access.check_usable()
         return cluster_health.check_health(self._access)
 
@@ -417,6 +406,8 @@ class ServerInterface:
         self._access.check_usable()
         with self._lock:
             if self._page is None:
+                from map_reduce.client.dashboard import serving
+
                 self._page = serving.start_dashboard(self._access, self._started, port)
             return self._page.link()
 
@@ -431,6 +422,8 @@ class ServerInterface:
         Raises:
             ClusterError: no node answers.
         """
+        from map_reduce.client.history import listing, sources
+
         return listing.past_jobs(sources.ClusterHistory(self._settled()), count)
 
     def record(self, job_id: str) -> JobRecord:
@@ -444,6 +437,8 @@ class ServerInterface:
             JobLostError: nothing is remembered about it.
             ClusterError: no node answers.
         """
+        from map_reduce.client.history import records
+
         return records.find_cluster_record(self._settled(), job_id)
 
     def await_results(
@@ -453,7 +448,7 @@ class ServerInterface:
         :meth:`JobHandle.result`."""
         job = job or self._last
         if job is None:
-            raise errors.JobError("no job was started; call startup(data, map, reduce) first")
+            raise JobError("no job was started; call startup(data, map, reduce) first")
         return job.result(timeout_s)
 
     def close(self) -> None:
@@ -475,6 +470,8 @@ class ServerInterface:
             self.close()
 
     def _pipelines(self) -> runner.PipelineRunner:
+        from map_reduce.client.pipeline import runner
+
         return runner.PipelineRunner(
             self._access,
             show_progress=self._progress,
@@ -484,6 +481,8 @@ class ServerInterface:
         )
 
     def _store_pipeline_input(self, data: Any, for_cache: bool) -> Dataset:
+        from map_reduce.client import launch
+
         job = launch.dataset_job("input of a pipeline", DATASET_TTL_S, for_cache=for_cache)
         dataset = self._store_dataset(job, data)
         with self._lock:
@@ -506,12 +505,20 @@ class ServerInterface:
         try:
             yield
         except KeyboardInterrupt as interrupt:
+            from map_reduce.client import interrupts
+
             interrupts.handle_interrupt(self._access, interrupt, [], f"interrupted; {undone}")
             raise
 
 
 def _choose_submit(job: job_api.Job) -> launch.Submit:
-    return submission.submit if job.call_policy is None else staged_jobs.submit_in_stages
+    if job.call_policy is None:
+        from map_reduce.client.submission import submit
+
+        return submit
+    from map_reduce.client.pipeline.staged_jobs import submit_in_stages
+
+    return submit_in_stages
 
 
 def _at_exit(access: Session, started: Iterable[JobControl], inputs: Iterable[Dataset]) -> None:
@@ -537,6 +544,8 @@ def _release_and_close(access: Session, inputs: Iterable[Dataset]) -> None:
 
 def _on_interrupt(access: Session, interrupt: BaseException, started: Iterable[JobControl]) -> None:
     """Handle Ctrl-C while the program was not waiting for a job."""
+    from map_reduce.client import interrupts
+
     running = [] if access.is_embedded else interrupts.find_unfinished(started)
     interrupts.handle_interrupt(access, interrupt, running)
 
@@ -544,6 +553,8 @@ def _on_interrupt(access: Session, interrupt: BaseException, started: Iterable[J
 def _warn_of_unfinished(access: Session, started: Iterable[JobControl]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
     if access.is_embedded and access.is_open and any(job.is_running for job in started):
+        from map_reduce.client import interrupts
+
         interrupts.warn_of_unfinished(started)
 
 

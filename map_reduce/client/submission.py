@@ -78,21 +78,12 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.environment import Secrets, known_secrets
-from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.user_name import user_name
 from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
-    from map_reduce.client import health_notice, package_check, seeding
-    from map_reduce.client.cache import jobs as cached_jobs
-    from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for jobs that run on a ring, have a cache or a seed, or sort
-    seeding = LazyModule("map_reduce.client.seeding")
-    health_notice = LazyModule("map_reduce.client.health_notice")
-    package_check = LazyModule("map_reduce.client.package_check")
-    cached_jobs = LazyModule("map_reduce.client.cache.jobs")
-    key_sampling = LazyModule("map_reduce.client.inputs.key_sampling")
 
 log = LazyLogger(__name__)
 
@@ -157,12 +148,22 @@ def submit(
             "by itself. Limit the engine's own workers, or run the job on a ring"
         )
     if not access.is_embedded:
+        from map_reduce.client import health_notice
+
         health_notice.tell_new_problems(access)
-    lookup = None if job.options.caching is None else cached_jobs.open_lookup(access, job)
+    lookup = None
+    if job.options.caching is not None:
+        from map_reduce.client.cache import jobs as cached_jobs
+
+        lookup = cached_jobs.open_lookup(access, job)
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled
     chained = any(isinstance(source, RingInput) for source in sources)
-    sent = job if job.options.seed is None or stages else seeding.seed_job(job, sources)
+    sent = job
+    if job.options.seed is not None and not stages:
+        from map_reduce.client import seeding
+
+        sent = seeding.seed_job(job, sources)
     submission = access.with_retries(lambda: _Submission(access, sent, slots, loads or {}, chained))
     with submission.undone_on_failure():
         avoided = submission.check_packages()
@@ -198,6 +199,8 @@ def submit(
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         if job.sort and partitions > 1:
+            from map_reduce.client.inputs import key_sampling
+
             sample = submission.store_large_splits(key_sampling.sample_for_sorting(sources))
             ranges = check.find_key_ranges(sample, partitions)
             partitions, bounds = ranges.bounds + 1, ranges.pickled
@@ -293,6 +296,8 @@ class _Submission:
     def check_packages(self) -> frozenset[Member]:
         """Compare the job's packages with those of the nodes, and return the nodes to avoid."""
         if self._packages and not self._access.is_embedded:
+            from map_reduce.client import package_check
+
             policy = self._job.options.on_package_mismatch
             self._avoided = package_check.check_packages(self._access, self._packages, policy)
         return self._avoided

@@ -84,7 +84,6 @@ from map_reduce.messages.work import (
     Work,
 )
 from map_reduce.pickling import PROCESS
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.record_clock import using_clock_pause
 from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
@@ -93,10 +92,6 @@ if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
     from map_reduce.execution.calls import attempt as call_attempt
-else:  # only for jobs with a cache, or with limits for calls
-    call_attempt = LazyModule("map_reduce.execution.calls.attempt")
-    cached_attempt = LazyModule("map_reduce.execution.cache.attempt")
-    cached_reader = LazyModule("map_reduce.execution.cache.reader")
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -214,6 +209,8 @@ class _Attempt:
         self._reader: cached_reader.ResumingReader | None = None  # if it maps piece by piece
         self._calls: call_attempt.AttemptCalls | None = None
         if isinstance(order.work, MapWork) and functions.managed is not None:
+            from map_reduce.execution.calls import attempt as call_attempt
+
             self._calls = call_attempt.AttemptCalls(
                 order, local, output, tracker, functions.managed
             )
@@ -248,6 +245,9 @@ class _Attempt:
         return calls.add_to(output), path
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
+        from map_reduce.execution.cache import attempt as cached_attempt
+        from map_reduce.execution.cache import reader as cached_reader
+
         assert isinstance(self._work, MapWork)
         self._reader = cached_reader.ResumingReader()
         small, self._buffer = self._buffer, None
@@ -261,6 +261,8 @@ class _Attempt:
     def _map_piece(
         self, work: MapWork, functions: LoadedFunctions, output: Path
     ) -> cached_attempt.MappedPiece:
+        from map_reduce.execution.cache import attempt as cached_attempt
+
         self._work, self._functions, self._output = work, functions, output
         self._counters.clear()
         mapped, _ = self._run_at_once()

@@ -19,12 +19,9 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalEntry
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.readers.lines import Undecodable
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.pickling import skipped_records
-else:  # only for attempts that leave something out
-    skipped_records = LazyModule("map_reduce.pickling.skipped_records")
 
 
 class TaskInput(NamedTuple):
@@ -61,6 +58,8 @@ class BadRecordFile:
 
     def add(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> str:
         """Write a record ("map") or key ("reduce"). Returns the name of its error's class."""
+        from map_reduce.pickling import skipped_records
+
         skipped = _describe(phase, bad, given, reason)
         skipped_records.write_record(self._opened(), skipped)
         return skipped.error_type
@@ -77,6 +76,8 @@ class BadRecordFile:
         """Append the first records of the current piece to a file. Returns their size."""
         if not count:
             return 0
+        from map_reduce.pickling import skipped_records
+
         file = self._opened()
         end = file.tell()
         file.seek(self._piece_start)
@@ -93,6 +94,8 @@ class BadRecordFile:
         """
         if not count:
             return
+        from map_reduce.pickling import skipped_records
+
         with entry.open() as source:
             source.seek(start)
             for _ in range(count):
@@ -119,6 +122,8 @@ class BadRecordFile:
 def _describe(
     phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason
 ) -> skipped_records.SkippedRecord:
+    from map_reduce.pickling import skipped_records
+
     source, step, error = given.value, phase, bad.error
     error_type = InputUnreadableError.__name__
     if type(source) is Undecodable:

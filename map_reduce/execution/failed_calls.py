@@ -6,14 +6,6 @@ import io
 from typing import Any
 
 from map_reduce.pickling import PROTOCOL
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.pickling import pickler
-else:
-    pickler = LazyModule("map_reduce.pickling.pickler")
 
 CALL_BYTES_MAX = 16 << 10
 """The limit for a call that ends its task. Longer ones are not sent."""
@@ -37,6 +29,8 @@ def pickle_call(phase: str, arguments: tuple[Any, Any] | None, bytes_max: int) -
     """Pickle ("map" or "reduce", arguments). Returns b"" if they are too long or do not pickle."""
     if arguments is None:
         return b""
+    from map_reduce.pickling import pickler
+
     with _BoundedFile(bytes_max) as file:
         try:
             pickler.DataPickler(file, protocol=PROTOCOL).dump((phase, arguments))

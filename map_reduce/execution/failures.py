@@ -50,15 +50,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_warnings import warnings_so_far
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.pickling import exceptions
-else:
-    exceptions = LazyModule("map_reduce.pickling.exceptions")
 
 WHERE_CHARACTERS_MAX = 300
 ERROR_CHARACTERS_MAX = 500
@@ -203,6 +195,8 @@ def _list_explanations(error: BaseException | None) -> list[str]:
 
 
 def _pickle_error(error: BaseException) -> bytes:
+    from map_reduce.pickling import exceptions
+
     try:
         return exceptions.pickle_exception(error)
     except (ImportError, OSError, MemoryError):  # for lack of files or memory, nothing is imported

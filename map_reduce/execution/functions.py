@@ -24,13 +24,9 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.util.environment import known_secrets, receive_secrets
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.execution import draws
     from map_reduce.execution.calls.function import ManagedFunction
-else:  # only for jobs that have random generators
-    draws = LazyModule("map_reduce.execution.draws")
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -104,6 +100,8 @@ def load_functions(
     if not isinstance(loaded, tuple) or len(loaded) not in (3, 4, 5, 6):
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")
     if PROCESS.generator_notes:
+        from map_reduce.execution import draws
+
         draws.watch_unseeded_job(loaded, PROCESS.generator_notes)
     return assemble_functions(*loaded)
 

@@ -12,14 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]) -> None:
@@ -43,6 +35,8 @@ def resolve(token: str) -> str:
 
 def track_class(token: str, make: Callable[[], Any]) -> Any:
     """Return this process's class for the token; the one that ``make`` returns if there is none."""
+    from cloudpickle import cloudpickle as machinery
+
     current = resolve(token)
     if current == token:
         cls = machinery._lookup_class_or_track(token, make())

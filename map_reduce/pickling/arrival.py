@@ -30,18 +30,6 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.stand_ins import install_stand_in, installed_stand_ins
 from map_reduce.pickling.subprocesses import make_main_spec
 from map_reduce.util import environment
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-
-    from map_reduce.pickling import relative_paths, restoring
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-    relative_paths = LazyModule("map_reduce.pickling.relative_paths")
-    restoring = LazyModule("map_reduce.pickling.restoring")
 
 
 class CodeBundle(NamedTuple):
@@ -83,6 +71,8 @@ def arrive_sharing(bundle: bytes) -> None:
     if PROCESS.is_worker:
         arrive(bundle)
     else:
+        from map_reduce.pickling import restoring
+
         PROCESS.restorer = restoring.Restorer(pickle.loads(bundle).state)
 
 
@@ -131,6 +121,8 @@ def _load_bundle(bundle: CodeBundle) -> None:
     for name, changed in bundle.changes.items():
         changes.apply(sys.modules[name], changed)
     if bundle.state is not None:
+        from map_reduce.pickling import restoring
+
         PROCESS.restorer = restoring.Restorer(bundle.state)
         PROCESS.restorer.restore()
     for pickled in bundle.rest:
@@ -147,6 +139,8 @@ def _load_bundle(bundle: CodeBundle) -> None:
 def _enter_folder(stamp: working_folder.FolderStamp) -> None:
     problem = working_folder.enter_folder(stamp)
     if problem and PROCESS.node:  # a replay just stays in the folder of its command
+        from map_reduce.pickling import relative_paths
+
         PROCESS.folder_problem, PROCESS.node_folder = problem, working_folder.current_folder()
         relative_paths.watch_relative_paths()
 
@@ -169,6 +163,8 @@ def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview]
     try:
         unpickler.load()
     except (Exception, SystemExit):  # noqa: BLE001  a user's __setstate__ can raise anything
+        from cloudpickle import cloudpickle as machinery
+
         unfinished = [part for parts in (*unpickler.metastack, unpickler.stack) for part in parts]
         for at in range(len(unfinished) - 1, -1, -1):
             before, after = unfinished[:at], unfinished[at + 1 :]

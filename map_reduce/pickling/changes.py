@@ -28,16 +28,7 @@ from map_reduce.errors import FunctionError
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_warnings import warn
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.pickling import pickler
-else:
-    pickler = LazyModule("map_reduce.pickling.pickler")
-
 
 _PLAIN_TYPES = frozenset((int, float, complex, str, bool, type(None)))
 
@@ -171,6 +162,8 @@ class _ComparingFile(io.RawIOBase):
 
 
 def _pickles_to(value: Any, expected: bytes) -> bool:
+    from map_reduce.pickling import pickler
+
     file = _ComparingFile(expected)
     try:
         pickler.Pickler(file, protocol=PROTOCOL).dump(value)

@@ -25,15 +25,6 @@ from map_reduce.pickling import aliases
 from map_reduce.pickling.ctypes_objects import order_structure_attributes, reduce_ctypes_type
 from map_reduce.pickling.introspection import get_static_attribute
 from map_reduce.pickling.ownership import is_user_class
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
 
 PLAIN_METACLASSES = (type, abc.ABCMeta, type(typing.Protocol))
 
@@ -85,6 +76,8 @@ def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict
     extra = {"installed": installed}
     if issubclass(value, enum.Enum):
         return _reduce_enum(value, origin, extra)
+    from cloudpickle import cloudpickle as machinery
+
     _, arguments, (attributes, _), *_ = machinery._dynamic_class_reduce(value)
     if "_fields_" in attributes and type(value).__module__ in ("_ctypes", "ctypes._endian"):
         attributes = order_structure_attributes(attributes)
@@ -157,6 +150,8 @@ def make_class(
 
 def make_by_package(metaclass: Any, name: str, *arguments: Any) -> type:
     """Return a class without its state, of a metaclass from an installed package."""
+    from cloudpickle import cloudpickle as machinery
+
     bases, body, identifier, extra = arguments
     try:
         cls: type = aliases.track_class(
@@ -207,6 +202,8 @@ def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> No
     attributes, extra = definition
     installed = extra.get("installed")
     if installed is None:  # pickled by version 0.1.0
+        from cloudpickle import cloudpickle as machinery
+
         machinery._class_setstate(cls, definition)
         return
     for name, attribute in attributes.items():
@@ -223,6 +220,8 @@ def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> No
 def _reduce_enum(
     value: Any, origin: ClassOrigin, extra: dict[str, Any]
 ) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
+    from cloudpickle import cloudpickle as machinery
+
     attributes, _ = machinery._class_getstate(value)
     for name in (*_ENUM_INTERNALS, *value.__members__):
         attributes.pop(name, None)

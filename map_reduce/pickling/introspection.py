@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import opcode
 import sys
 import types
@@ -15,29 +16,6 @@ import typing
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
-
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
-if TYPE_CHECKING:
-    import inspect
-
-    from cloudpickle import cloudpickle as machinery
-else:
-    inspect = LazyModule("inspect")
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
-if typing.TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
 
 _GLOBAL_OPCODES = {opcode.opmap[name] for name in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")}
 
@@ -71,6 +49,8 @@ def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] 
     module_name = getattr(value, "__module__", None)
     name = name or getattr(value, "__qualname__", None)
     if module_name is None or name is None:
+        from cloudpickle import cloudpickle as machinery
+
         return machinery._lookup_module_and_qualname(value, name)  # type: ignore[no-any-return]
     module = None if module_name == "__main__" else sys.modules.get(module_name)
     target: Any = module
@@ -81,13 +61,21 @@ def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] 
 
 def is_sent_by_value(module: types.ModuleType) -> bool:
     """Whether the script has called ``cloudpickle.register_pickle_by_value`` for the module."""
-    return "cloudpickle" in sys.modules and machinery._is_registered_pickle_by_value(module)
+    if "cloudpickle" not in sys.modules:
+        return False
+    from cloudpickle import cloudpickle as machinery
+
+    return bool(machinery._is_registered_pickle_by_value(module))
 
 
 def used_submodules(code: types.CodeType, uses: Iterable[Any]) -> list[types.ModuleType]:
     """Return the modules that the code reaches as attributes of the packages that it uses."""
     packages = [item for item in uses if isinstance(item, types.ModuleType)]
-    return machinery._find_imported_submodules(code, packages) if packages else []
+    if not packages:
+        return []
+    from cloudpickle import cloudpickle as machinery
+
+    return machinery._find_imported_submodules(code, packages)  # type: ignore[no-any-return]
 
 
 def unwrap(function: Any) -> Any:

@@ -52,13 +52,6 @@ from map_reduce.pickling.special_types import (
     reducer_from_attributes,
     struct_arguments,
 )
-from map_reduce.util.lazy import LazyModule
-
-if typing.TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
 
 _NOT_SENT = ("__builtins__", "__spec__", "__loader__", "__cached__")
 
@@ -173,6 +166,8 @@ class Pickler(pickle.Pickler):
             reduced = self.reduce_own_object(value, *place)
             return self.class_by_value(value) if reduced is BY_VALUE else reduced
         if place[0] is types or is_sent_by_value(place[0]):
+            from cloudpickle import cloudpickle as machinery
+
             return machinery._class_reduce(value)
         return NotImplemented
 
@@ -222,6 +217,8 @@ class Pickler(pickle.Pickler):
 
     def class_by_value(self, value: type) -> Any:
         """Return the class's definition and the globals that its annotations name."""
+        from cloudpickle import cloudpickle as machinery
+
         if value in machinery._BUILTIN_TYPE_NAMES or value.__module__ == "builtins":
             return machinery._class_reduce(value)
         if (
@@ -270,6 +267,8 @@ class Pickler(pickle.Pickler):
         try:
             return marshal.loads, (marshal.dumps(code),)
         except ValueError:  # it contains an object that no compiler puts there
+            from cloudpickle import cloudpickle as machinery
+
             return machinery._code_reduce(code)
 
     def _reduce_cell(self, cell: types.CellType) -> Any:
@@ -494,6 +493,8 @@ def _pickle_definition(value: Any) -> bytes | None:
 
 def get_class_token(value: type) -> str:
     """Return the identifier with which the definition of a user's class is pickled."""
+    from cloudpickle import cloudpickle as machinery
+
     if locate(value) is not None:
         _assign_stable_identifier(value)
     return machinery._get_or_create_tracker_id(value)  # type: ignore[no-any-return]
@@ -501,6 +502,8 @@ def get_class_token(value: type) -> str:
 
 def _assign_stable_identifier(value: Any) -> None:
     """Identify a class by its name, so that the definitions from several workers make one class."""
+    from cloudpickle import cloudpickle as machinery
+
     if isinstance(value, type) and value not in machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS:
         module = sys.modules.get(value.__module__)
         identifier = f"{value.__module__}:{value.__qualname__}:{getattr(module, '__file__', '')}"

@@ -36,18 +36,12 @@ from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.descriptors import raise_open_files_limit
 from map_reduce.util.environment import import_path
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_warnings import warn
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     import logging
-
-    from map_reduce.pickling import pickler
-else:
-    logging = LazyModule("logging")
-    pickler = LazyModule("map_reduce.pickling.pickler")
 
 
 OWN_FRAMES = 100
@@ -108,6 +102,8 @@ _USUAL_LOGGING = {"disabled": 0, "loggers": {"root": (30, *_USUAL_LOGGER[1:], ""
 
 
 def _pickle_alone(value: Any) -> bytes:
+    from map_reduce.pickling import pickler
+
     return pickler.dump_bytes(value, pickler.Pickler)
 
 
@@ -472,6 +468,8 @@ def _get_logging(dumps: Callable[[Any], bytes]) -> dict[str, Any]:
     """Return the logging settings that differ from a process that has not configured logging."""
     if "logging" not in sys.modules:
         return {}
+    import logging
+
     manager = logging.root.manager
     loggers = {"root": (*_describe_logger(logging.root, dumps), "")}
     for name, logger in [*manager.loggerDict.items()]:
@@ -510,6 +508,8 @@ def _describe_handler(
     handler: logging.Handler, dumps: Callable[[Any], bytes]
 ) -> tuple[Any, ...] | None:
     """Return a handler that writes to a standard stream or a file, with the format of its lines."""
+    import logging
+
     stream = getattr(handler, "stream", None)
     names = [name for name in _STREAMS if stream is not None and stream is getattr(sys, name)]
     if isinstance(handler, logging.FileHandler):
@@ -533,6 +533,8 @@ def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) ->
 def _set_logging(settings: Mapping[str, Any]) -> None:
     if not settings:
         return
+    import logging
+
     logging.disable(settings["disabled"])
     for name, (*description, creator) in settings["loggers"].items():
         if creator:
@@ -555,6 +557,8 @@ def _set_logger(
     _: object = None,
 ) -> list[logging.Handler]:
     """Set up a logger, without these former handlers. Return those that were added."""
+    import logging
+
     logger = logging.getLogger(name) if name != "root" else logging.root
     for handler in former:
         logger.removeHandler(handler)
@@ -577,6 +581,8 @@ def _can_write_to(stream: str) -> bool:
 def _make_handler(
     stream: str, level: int, filters: Mapping[str, bytes], line: str | None, date: str | None
 ) -> logging.Handler:
+    import logging
+
     handler: logging.Handler
     if stream in _STREAMS:
         handler = logging.StreamHandler(getattr(sys, stream))

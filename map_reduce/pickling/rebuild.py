@@ -26,15 +26,6 @@ from typing import Any, NamedTuple
 from map_reduce.pickling import aliases, classes, ownership
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
 
 Namespace = dict[str, Any]
 
@@ -176,6 +167,8 @@ def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, An
     """Run a class statement of the script in ``__main__``, once."""
     main = vars(PROCESS.main)
     if identifier not in PROCESS.executed_classes:
+        from cloudpickle import cloudpickle as machinery
+
         aliases.add_globals(main, uses)
         exec(marshal.loads(code), main)
         PROCESS.executed_classes[identifier] = main[name]
@@ -189,6 +182,8 @@ def find_declared_class(identifier: str, name: str) -> Any:
     Raises:
         LookupError: it has not.
     """
+    from cloudpickle import cloudpickle as machinery
+
     cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(aliases.resolve(identifier))
     if cls is None:
         raise LookupError(
@@ -443,6 +438,8 @@ def make_type_parameter(
 ) -> Any:
     """Return a ``TypeVar``, ``ParamSpec`` or ``TypeVarTuple``; the same one for the same
     identifier."""
+    from cloudpickle import cloudpickle as machinery
+
     parameter = getattr(typing, kind)(name, *constraints, **settings)
     parameter.__module__ = module
     return machinery._lookup_class_or_track(identifier, parameter)

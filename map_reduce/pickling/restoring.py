@@ -27,18 +27,6 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode, PieceReference
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-
-    from map_reduce.pickling import arrays, introspection, pickler
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-    arrays = LazyModule("map_reduce.pickling.arrays")
-    pickler = LazyModule("map_reduce.pickling.pickler")
-    introspection = LazyModule("map_reduce.pickling.introspection")
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
@@ -129,6 +117,8 @@ class Restorer:
         if form == state.FUNCTION:
             return kind is types.FunctionType and self._is_same_function(node, current)
         if form == state.DISPATCHER:
+            from map_reduce.pickling import introspection
+
             return (
                 kind is types.FunctionType
                 and introspection.dispatch_implementations(current) is not None
@@ -169,6 +159,8 @@ class Restorer:
         if node.token is not None:
             markers.register(value, node.token)
         if node.form == state.CLASS and node.detail[1] is not None and PROCESS.is_worker:
+            from cloudpickle import cloudpickle as machinery
+
             machinery._lookup_class_or_track(node.detail[1], value)
             PROCESS.filled.add(value)
 
@@ -276,9 +268,13 @@ class Restorer:
         if isinstance(piece, ArrayPiece):
             if piece.replaces_import:
                 return False
+            from map_reduce.pickling import arrays
+
             writer = arrays.ArrayPickler(file)
             left_out = writer.buffers
         else:
+            from map_reduce.pickling import pickler
+
             writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
         if type(writer) is not state.TreePickler and not (is_contents and state.is_flat(current)):
             writer.persistent_id = references.persistent_id  # type: ignore[method-assign]

@@ -12,7 +12,6 @@ import io
 import operator
 import sys
 import types
-import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -21,12 +20,6 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
-from map_reduce.util.lazy import LazyModule
-
-if typing.TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 PLAIN_TYPES = frozenset((int, float, str, bytes, bool, tuple, type(None)))
 
@@ -68,6 +61,8 @@ def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
         return None
     if kind.__module__ not in CLOUDPICKLE_TYPE_MODULES and "cloudpickle" not in sys.modules:
         return None  # importing it takes longer than a small job, and nobody has added types to it
+    from cloudpickle import cloudpickle as machinery
+
     return machinery.Pickler._dispatch_table.get(kind)  # type: ignore[no-any-return]
 
 
@@ -172,6 +167,8 @@ def reduce_typing_by_value(value: Any) -> Any:
         box: list[Any] = []
         empty, state = (value.__name__, module, box), (box, value.__value__)
         return rebuild.make_alias, empty, state, None, None, rebuild.fill_alias
+    from cloudpickle import cloudpickle as machinery
+
     names = [name for name in _TYPE_PARAMETER_OPTIONS if getattr(value, f"__{name}__", None)]
     if "infer_variance" in names:
         names = [name for name in names if "variant" not in name]
@@ -195,6 +192,8 @@ def struct_arguments(
 ) -> tuple[Any, ...]:
     """Return the arguments of :func:`rebuild.make_struct`, and remove the attributes that it
     sets."""
+    from cloudpickle import cloudpickle as machinery
+
     names, encoded = value.__struct_fields__, value.__struct_encode_fields__
     defaults = dict(zip(reversed(names), reversed(value.__struct_defaults__), strict=False))
     fields = []

@@ -24,15 +24,6 @@ from typing import Any
 
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.pickling import pickler
-else:
-    pickler = LazyModule("map_reduce.pickling.pickler")
-
 
 _MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
 
@@ -59,6 +50,8 @@ class _MainModuleName(str):
 
 def _pickle_globals(defined: Mapping[str, Any]) -> Sequence[bytes]:
     """Return one pickle, so that objects stay shared; or else one for each object that pickles."""
+    from map_reduce.pickling import pickler
+
     try:
         return [pickler.dump_bytes(defined, pickler.Pickler)]
     except MemoryError:

@@ -6,6 +6,7 @@ script's. Otherwise a :class:`UnsentValue` takes its place, so only a job that u
 
 from __future__ import annotations
 
+import inspect
 import io
 import sys
 import types
@@ -13,13 +14,6 @@ from typing import Any, NoReturn
 
 from map_reduce.errors import FunctionError
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-if TYPE_CHECKING:
-    import inspect
-else:
-    inspect = LazyModule("inspect")
 
 _ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
 

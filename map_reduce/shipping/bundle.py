@@ -47,22 +47,13 @@ from map_reduce.shipping.process_objects import (
     reseed_generator,
 )
 from map_reduce.util import environment
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_warnings import warn
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-
-    from map_reduce.pickling import generators, state, unsent
+    from map_reduce.pickling import state
     from map_reduce.shipping import module_state
-else:
-    module_state = LazyModule("map_reduce.shipping.module_state")
-    generators = LazyModule("map_reduce.pickling.generators")
-    state = LazyModule("map_reduce.pickling.state")
-    unsent = LazyModule("map_reduce.pickling.unsent")
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 _MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
@@ -348,6 +339,8 @@ class BundleBuilder:
     def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
         """Add the modules whose classes can be in data that the cluster holds, and return pickles
         of such classes of the script. That data has only their earlier definitions."""
+        from cloudpickle import cloudpickle as machinery
+
         tracked: list[type] = [*machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS]
         names = _SENT_MODULES | {kind.__module__ for kind in tracked}
         for module in _own_modules():
@@ -385,6 +378,8 @@ class BundleBuilder:
             new = [loaded for loaded in self._sources.loaded() if self._is_new((loaded.__name__,))]
             if new:
                 if self._snapshot is None:
+                    from map_reduce.shipping import module_state
+
                     left = self._bytes_max - self._taken_bytes
                     self._snapshot = module_state.Snapshot(self, left, script.assigned_by_script())
                 with self._in_snapshot():
@@ -427,6 +422,9 @@ class BundleBuilder:
                 if not self._snapshot.add_tables(reached):
                     break
             self._walk_all()
+        from map_reduce.pickling import state
+        from map_reduce.shipping import module_state
+
         for function, variable in self._snapshot.stale_caches(reached):
             warn(
                 f"{function} has cached results, and the script sets {variable}, which it uses. "
@@ -524,6 +522,8 @@ class BundleBuilder:
         """Return the object that is sent for a global variable with this value."""
         if (new := reseed_generator(value)) is None:
             return value
+        from map_reduce.pickling import generators
+
         if not generators.is_seeded(value):
             return new
         self.generator_notes.add("variable")
@@ -535,7 +535,11 @@ class BundleBuilder:
         names = {"random"} if uses_random else set()
         if self.packages and "numpy.random" in sys.modules:  # many packages draw from it
             names.add("numpy.random")
-        found = generators.list_global_generators() if names else {}
+        if not names:
+            return sorted(self.generator_notes)
+        from map_reduce.pickling import generators
+
+        found = generators.list_global_generators()
         seeded = {name for name in names & found.keys() if generators.is_seeded(found[name])}
         return sorted(self.generator_notes | seeded)
 
@@ -599,6 +603,8 @@ class BundleBuilder:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
+            from map_reduce.pickling import unsent
+
             placeholder = DeferredCall(
                 unsent.UnsentValue, (f"{module.__name__}.{name}", str(error))
             )
@@ -740,6 +746,8 @@ class _TrackingPickler(ArrayPickler):
             main = vars(sys.modules["__main__"])
             statement = script.find_statement(value.__name__)
             if statement is not None and main.get(value.__name__) is value:
+                from cloudpickle import cloudpickle as machinery
+
                 names = statement.names & main.keys() - {value.__name__}
                 later = {name for name in names if _is_declared_after(main[name], statement)}
                 identifier = machinery._get_or_create_tracker_id(value)

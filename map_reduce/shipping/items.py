@@ -21,18 +21,7 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.shipping.unpicklable import find_unpicklable
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.native import compiled
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-
-    from map_reduce.pickling import state
-else:
-    state = LazyModule("map_reduce.pickling.state")
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 _CLASS_FACTORIES = (
     classes.make_class,
@@ -139,6 +128,8 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
         return target
 
     def _find_or_make(self, make: Any, *arguments: Any) -> type:
+        from cloudpickle import cloudpickle as machinery
+
         known: type | None = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
         if known is None:
             return make(*arguments)  # type: ignore[no-any-return]

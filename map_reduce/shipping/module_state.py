@@ -30,13 +30,6 @@ from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import replaced_original
 from map_reduce.pickling.state import KEEP, ArrayPiece, ObjectNode, PickledPiece, PieceReference
 from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 ENTRIES_MAX = 100
 """The entries of a larger container are pickled together, which is faster than a node for each."""
@@ -409,6 +402,8 @@ class Snapshot:
         if form == state.MODULE:
             return value.__name__
         if form == state.CLASS:
+            from cloudpickle import cloudpickle as machinery
+
             for base in value.__bases__:
                 self._part(base, _Location(base.__qualname__, ""))
             identifier = None if locate(value) else machinery._get_or_create_tracker_id(value)

@@ -31,6 +31,7 @@ import codecs
 import encodings
 import functools
 import gc
+import inspect
 import opcode
 import re
 import signal
@@ -60,15 +61,6 @@ from map_reduce.shipping.bytecode import (
     string_constants,
 )
 from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    import inspect
-else:
-    inspect = LazyModule("inspect")
-
 
 _PROCESS_MODULES = frozenset(
     ("sys", "os", "posix", "builtins", "threading", "signal", "_thread", "multiprocessing", "gc")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import re
 import types
 from collections.abc import Callable, Iterator, Mapping
@@ -18,17 +19,6 @@ from map_reduce.errors import shortened, shown
 from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping import script
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    import inspect
-
-
-else:
-    inspect = LazyModule("inspect")
-
 
 STEPS_MAX = 20
 """Largest depth of the search."""

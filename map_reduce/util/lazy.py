@@ -1,40 +1,13 @@
-"""Modules that are imported when they are first used.
-
-Every module costs a script some time, when it starts and again when it ends. So a module that few
-small jobs need, such as the reading of files, is named like this at the top of those that use it::
-
-    if TYPE_CHECKING:
-        from map_reduce.client.inputs import file_splits
-    else:
-        file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
-
-``tests/project/test_start.py`` checks what a small job imports.
-"""
+"""A logger that imports :mod:`logging` when it is first needed."""
 
 from __future__ import annotations
 
 import sys
-from importlib import import_module
 
 TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
     from logging import Logger
     from typing import Any
-
-
-class LazyModule:
-    """A proxy for a module of this library. Its attributes are those of the module.
-
-    The module is found in the folder of this library, whatever the script has done to ``sys.path``.
-    Any thread can be the first to use it. Do not use it first while the interpreter ends: then
-    nothing can be imported.
-    """
-
-    def __init__(self, module: str) -> None:
-        self._module = module
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(import_module(self._module), name)
 
 
 class LazyLogger:

@@ -23,14 +23,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from map_reduce.util.lazy import LazyModule
-
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes
-else:
-    stream_pipes = LazyModule("map_reduce.workers.stream_pipes")
 
 
 ORDER, LOADING, LOADED, RESTARTED = b"o", b"l", b"d", b"a"
@@ -79,6 +75,8 @@ class OutputMarker:
         path.unlink()
         os.dup2(self._stdout, 1)
         if through_pipes:
+            from map_reduce.workers import stream_pipes
+
             self._pipes = stream_pipes.StreamPipes(self._stdout, self._stderr)
 
     def drain(self) -> None:

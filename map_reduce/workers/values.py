@@ -32,7 +32,7 @@ from map_reduce.execution.error_text import (
 from map_reduce.execution.faults import classify
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import PACKAGE_FOLDER
-from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.record_clock import task_setup
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
@@ -44,8 +44,6 @@ from map_reduce.workers.frames import (
 
 if TYPE_CHECKING:
     import asyncio
-else:  # only for async functions
-    asyncio = LazyModule("asyncio")
 
 log = LazyLogger(__name__)
 
@@ -208,6 +206,8 @@ def _finish(value: _Value, generator: Iterator[Any]) -> None:
 
 
 async def _get_async(maker: Maker) -> Any:
+    import asyncio
+
     loop, result = asyncio.get_running_loop(), _NONE
     while result is _NONE:
         value, is_new = _claim(maker, loop)
@@ -226,6 +226,8 @@ async def _hold(value: _Value) -> None:
     With a task of its own, the set-up outlives an awaiter that is cancelled, and both halves of a
     generator run in one task, as some clients demand.
     """
+    import asyncio
+
     made: Any = None
     ended = threading.Event()
     with value.setting_up(lambda: _awaited_stack(made)):
@@ -251,6 +253,8 @@ async def _hold(value: _Value) -> None:
 
 def _cancel(value: _Value, ended: threading.Event) -> None:
     """Let an async generator clean up on its loop, and wait for that."""
+    import asyncio
+
     loop, task = value.loop, value.task
     assert loop is not None
     assert task is not None

@@ -27,13 +27,12 @@ from __future__ import annotations
 import codecs
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.inputs.files.file_listing import encode_storage_options, list_files
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
 from map_reduce.errors import (
@@ -126,19 +125,13 @@ def describe_input(
                 "archive as it is. Unpack it, and pass its files"
             )
         text_format = TextFormat(data.encoding, data.errors, rows=rows)
-        listed = list_files(
-            data.paths,
-            text_format,
-            skip_unreadable,
-            names,
-            encode_storage_options(data.storage_options),
-        )
+        listed = _list_files(data.paths, text_format, skip_unreadable, names, data.storage_options)
         return replace(listed, found_format=data._found_format)
     if isinstance(data, os.PathLike):
-        return list_files((data,), TextFormat(), skip_unreadable, names)
+        return _list_files((data,), TextFormat(), skip_unreadable, names)
     if isinstance(data, str):
         try:
-            return list_files((data,), TextFormat(), skip_unreadable, names)
+            return _list_files((data,), TextFormat(), skip_unreadable, names)
         except InputMissingError as error:
             if not re.search(r"\s", data) or os.path.lexists(data):
                 raise
@@ -164,7 +157,7 @@ def describe_input(
     if isinstance(data, list | tuple):
         paths = _as_paths(data)
         if paths:
-            return list_files(paths, TextFormat(), skip_unreadable, names)
+            return _list_files(paths, TextFormat(), skip_unreadable, names)
         _warn_of_file_names(data)
         return ItemInput(data, keyed=False, length=len(data))
     try:
@@ -179,6 +172,19 @@ def describe_input(
     except TypeError:
         length = None
     return ItemInput(data, keyed=False, length=length)
+
+
+def _list_files(
+    paths: Iterable[str | os.PathLike[str]],
+    text_format: TextFormat,
+    skip_unreadable: bool,
+    names: dict[str, str],
+    storage_options: Mapping[str, Any] | None = None,
+) -> FileInput:
+    from map_reduce.client.inputs.files import file_listing  # late: it loads the readers
+
+    options = file_listing.encode_storage_options(storage_options)
+    return file_listing.list_files(paths, text_format, skip_unreadable, names, options)
 
 
 def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:

@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from map_reduce.client.inputs.files import file_splits
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
 from map_reduce.client.inputs.reservoir import (
     BYTES_MAX,
@@ -27,16 +27,9 @@ from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.errors import InputError
 from map_reduce.jobs.scheduling.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.messages import InlineItems, Split, UnreadFiles
+from map_reduce.readers import kinds
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.shipping.items import pickle_items
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.client.inputs.files import file_splits
-    from map_reduce.readers import kinds
-else:  # only for files
-    file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
-    kinds = LazyModule("map_reduce.readers.kinds")
 
 POSITIONS_MIN, POSITIONS_MAX = 32, 1024
 """The fewest and the most places in files from which records are taken."""

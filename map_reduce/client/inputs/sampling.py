@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from map_reduce.client.inputs.files import file_splits
 from map_reduce.client.inputs.items.item_splits import (
     CHUNK_BYTES_TARGET,
     TASKS_PER_SLOT,
@@ -23,18 +24,12 @@ from map_reduce.client.inputs.items.item_splits import (
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
+from map_reduce.readers import kinds, lines
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.shipping.items import pickle_items
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.files import file_splits
     from map_reduce.client.inputs.files.file_splits import TextBlock
-    from map_reduce.readers import kinds, lines
-else:  # only for files
-    file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
-    lines = LazyModule("map_reduce.readers.lines")
-    kinds = LazyModule("map_reduce.readers.kinds")
 
 
 PIECES = 8

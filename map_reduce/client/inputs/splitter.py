@@ -33,24 +33,11 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs import reservoir
-    from map_reduce.client.inputs.files import file_splits
     from map_reduce.client.inputs.files.file_splits import TextBlock
-    from map_reduce.client.inputs.recognition import part_notices, table_warnings
     from map_reduce.client.inputs.sampling import SampleInput
-    from map_reduce.client.inputs.stable import stable_files, stable_items, stored_contents
     from map_reduce.client.inputs.stable.contents import SplitContent
-else:  # only for files, and for jobs that sort or have a cache
-    stable_files = LazyModule("map_reduce.client.inputs.stable.stable_files")
-    stable_items = LazyModule("map_reduce.client.inputs.stable.stable_items")
-    stored_contents = LazyModule("map_reduce.client.inputs.stable.stored_contents")
-    part_notices = LazyModule("map_reduce.client.inputs.recognition.part_notices")
-    reservoir = LazyModule("map_reduce.client.inputs.reservoir")
-    file_splits = LazyModule("map_reduce.client.inputs.files.file_splits")
-    table_warnings = LazyModule("map_reduce.client.inputs.recognition.table_warnings")
 
 
 SPEC_INLINE_BYTES_MAX = 64 << 10
@@ -74,6 +61,8 @@ class SplitInput(NamedTuple):
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
     """Whether it is known before splitting that an input has work for several slots."""
     if isinstance(source, FileInput):
+        from map_reduce.client.inputs.files import file_splits
+
         return source.size_bytes > file_splits.SPLIT_BYTES_MIN
     if isinstance(source, ItemInput):
         return (source.length or 0) > SINGLE_TASK_CHUNKS * items_per_chunk
@@ -118,11 +107,15 @@ class InputSplitter:
         while they are read. Raises as :meth:`split`.
         """
         if keep_sample and isinstance(source, ItemInput):
+            from map_reduce.client.inputs import reservoir
+
             return reservoir.with_reservoir(source)
         if not isinstance(source, FileInput):
             return source
         _check_table_rows(source)
         if source.format.rows.kind in KINDS_WITH_PARTS:
+            from map_reduce.client.inputs.recognition import part_notices
+
             part_notices.tell_chosen_part(self._access, source)
         if not source.pipes:
             return source
@@ -162,6 +155,8 @@ class InputSplitter:
         if isinstance(source, RingInput):
             splits = source.splits
             if self._stable:
+                from map_reduce.client.inputs.stable import stored_contents
+
                 contents += source.contents or stored_contents.describe_stored(source)
         elif isinstance(source, ItemInput):
             splits = tuple(self._inline_or_store(self._chunks(source, contents)))
@@ -184,6 +179,8 @@ class InputSplitter:
         if not self._stable:
             yield from item_chunks(source, self._slots, items_per_chunk)
             return
+        from map_reduce.client.inputs.stable import stable_items
+
         for chunk in stable_items.stable_chunks(source, items_per_chunk):
             contents.append(stable_items.describe_chunk(chunk))
             yield chunk
@@ -208,6 +205,8 @@ class InputSplitter:
             yield chunk.in_block(self._put(chunk.data))
 
     def _split_sample(self, source: SampleInput) -> Iterator[Split]:
+        from map_reduce.client.inputs.files import file_splits
+
         self._check()
         for piece in source.pieces:
             if isinstance(piece, file_splits.TextBlock):
@@ -222,6 +221,9 @@ class InputSplitter:
                 yield piece
 
     def _store_files(self, files: FileInput, *, lasting: bool = False) -> RingInput:
+        from map_reduce.client.inputs.files import file_splits
+        from map_reduce.client.inputs.stable import stable_files
+
         splits: list[Split] = []
         contents: list[SplitContent | None] = []
         unread: list[UnreadFile] = []
@@ -244,8 +246,12 @@ class InputSplitter:
 
     def _split_files(self, files: FileInput) -> SplitInput:
         if self._stable:
+            from map_reduce.client.inputs.stable import stable_files
+
             plan, contents = stable_files.plan_stable_splits(files)
         else:
+            from map_reduce.client.inputs.files import file_splits
+
             plan = file_splits.plan_file_splits(files, self._slots, numbered=self._numbered)
             contents = ()
         if readers := self._find_readers(plan.stamps):
@@ -279,6 +285,8 @@ class InputSplitter:
 
 def _check_table_rows(files: FileInput) -> None:
     if files.format.rows.kind:  # not for plain lines
+        from map_reduce.client.inputs.recognition import table_warnings
+
         table_warnings.warn_of_non_data_rows(files)
 
 

@@ -13,12 +13,12 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args, overload
+from typing import Any, Generic, Literal, TypeVar, get_args, overload
 
 from map_reduce import maps, reducers
 from map_reduce.calls import Retry
 from map_reduce.client.inputs.describe import list_inputs
-from map_reduce.client.pipeline import explain, steps
+from map_reduce.client.pipeline import explain, placing, steps
 from map_reduce.client.pipeline.arguments import (
     check_count,
     check_function,
@@ -36,22 +36,9 @@ from map_reduce.errors import BadKeyError, ConfigError, FunctionError, did_you_m
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options, check_combiner, check_options
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import check_header
-
-if TYPE_CHECKING:
-    from map_reduce.client.pipeline import placing, preview
-    from map_reduce.client.results import destinations
-    from map_reduce.writers import arrow_table
-    from map_reduce.writers import items as item_formats
-else:  # few pipelines need them
-    destinations = LazyModule("map_reduce.client.results.destinations")
-    placing = LazyModule("map_reduce.client.pipeline.placing")
-    preview = LazyModule("map_reduce.client.pipeline.preview")
-    arrow_table = LazyModule("map_reduce.writers.arrow_table")
-    item_formats = LazyModule("map_reduce.writers.items")
 
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
@@ -446,6 +433,8 @@ class Pipeline(Generic[T_co]):
             and self._options.seed is None
         ):
             return self._best(step.inputs[0], step, count, step.key, step.reverse)
+        from map_reduce.client.pipeline import preview
+
         with one_run():
             planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
             return preview.take_first(self._runner, planned, self._options, count)
@@ -471,11 +460,15 @@ class Pipeline(Generic[T_co]):
         Args:
             names: other names for all columns.
         """
+        from map_reduce.writers import arrow_table
+
         arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
         return self._run("to_arrow()", plan.StoreItems()).to_arrow(names)
 
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        from map_reduce.writers import arrow_table
+
         arrow_table.require_pyarrow()
         return self._run("to_pandas()", plan.StoreItems()).to_pandas(names)
 
@@ -502,6 +495,9 @@ class Pipeline(Generic[T_co]):
         Raises:
             OutputError: the folder is not empty, or an item cannot be written in this format.
         """
+        from map_reduce.client.results import destinations
+        from map_reduce.writers import items as item_formats
+
         item_formats.check_item_format(format)
         check_header(header, format)
         destinations.open_destination(folder, storage_options).check()
@@ -519,6 +515,8 @@ class Pipeline(Generic[T_co]):
         """
         if not save_as:
             return self._run("start()", plan.StoreItems(), name)
+        from map_reduce.writers import items as item_formats
+
         item_formats.check_item_format(save_as)
         return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
@@ -14,21 +14,7 @@ from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.errors import JobError
 from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
-from map_reduce.util.lazy import LazyModule
 from map_reduce.writers.formats import check_header
-
-if TYPE_CHECKING:
-    from map_reduce.client import awaiting
-    from map_reduce.client.pipeline import saving
-    from map_reduce.client.results import destinations
-    from map_reduce.writers import items as item_formats
-    from map_reduce.writers import pandas_frames
-else:  # each is for one action only
-    awaiting = LazyModule("map_reduce.client.awaiting")
-    destinations = LazyModule("map_reduce.client.results.destinations")
-    saving = LazyModule("map_reduce.client.pipeline.saving")
-    item_formats = LazyModule("map_reduce.writers.items")
-    pandas_frames = LazyModule("map_reduce.writers.pandas_frames")
 
 T = TypeVar("T")
 
@@ -45,6 +31,8 @@ class PipelineHandle(JobControl, Generic[T]):
     _PREVIEW_COLUMNS = ("item",)
 
     def __await__(self) -> Generator[Any, None, list[T]]:
+        from map_reduce.client import awaiting
+
         return awaiting.await_result(self).__await__()
 
     def __iter__(self) -> Iterator[T]:
@@ -79,10 +67,14 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`. See :meth:`Pipeline.to_arrow`."""
+        from map_reduce.writers import items as item_formats
+
         return item_formats.items_to_table(self.result(timeout_s), names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        from map_reduce.writers import pandas_frames
+
         return pandas_frames.to_pandas(self.to_arrow(names, timeout_s))
 
     def save(
@@ -99,8 +91,13 @@ class PipelineHandle(JobControl, Generic[T]):
         If the pipeline was started with ``save_as``, its tasks have written the files, and
         ``format`` can be left out. Otherwise this process writes them.
         """
+        from map_reduce.client.pipeline import saving
+        from map_reduce.client.results import destinations
+
         default = "csv" if header else "jsonl"
         if format:
+            from map_reduce.writers import items as item_formats
+
             item_formats.check_item_format(format)
         destination = destinations.open_destination(folder, storage_options)
         destination.check()

@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -26,12 +26,6 @@ from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.job import Job, Options
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.client.cache import reuse
-else:  # only for pipelines with a cache
-    reuse = LazyModule("map_reduce.client.cache.reuse")
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
 """The fields of a plan's parts that hold functions of the user."""
@@ -97,6 +91,8 @@ class PipelineRunner:
         for source in sources:
             if source.size_bytes() == math.inf:  # reading it could use it up, or wait for a job
                 return [f"only a run can tell what is reused, because it reads {source.name}"]
+        from map_reduce.client.cache import reuse
+
         names: dict[str, str] = {}
         inputs = [
             _in_whole_batches(plan, number, source.describe(options.skip is not None, names))
@@ -131,6 +127,8 @@ class PipelineRunner:
                 _pin(data, pins)
             try:
                 if options.cache:
+                    from map_reduce.client.cache import reuse
+
                     cache = reuse.PipelineCache(
                         self.access, plan, inputs, source_names, options, job.name
                     )

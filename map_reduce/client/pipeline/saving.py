@@ -10,23 +10,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.client.results.publishing import Destination
 from map_reduce.client.results.save import part_name, save_error, save_task_files
 from map_reduce.execution.pipeline.files import item_encoder, open_file_writer
+from map_reduce.execution.reduce import csv_files
 from map_reduce.messages import OutputPart
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyModule
 from map_reduce.writers.formats import Header, is_csv, split_format
 from map_reduce.writers.item_columns import columns_of_names, name_columns
-
-if TYPE_CHECKING:
-    from map_reduce.execution.reduce import csv_files
-else:  # it imports csv
-    csv_files = LazyModule("map_reduce.execution.reduce.csv_files")
 
 ITEMS_AT_A_TIME = 1 << 12
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
+from map_reduce.client import seeding
 from map_reduce.client.inputs.line_numbers import uses_key
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
@@ -20,15 +21,10 @@ from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions, recognise_sum
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
-    from map_reduce.client import seeding
     from map_reduce.client.cache import calls as cached_calls
     from map_reduce.execution.seeding import SeededMap
-else:  # only for jobs with a cache or a seed
-    seeding = LazyModule("map_reduce.client.seeding")
-    cached_calls = LazyModule("map_reduce.client.cache.calls")
 
 
 def submit_in_stages(
@@ -55,6 +51,8 @@ def submit_in_stages(
         program.seeded = cast("SeededMap", sent.map)
     limits, plan_cache = CallLimits(policy.concurrency, policy.rate_per_s), None
     if (cache := job.options.caching) is not None:
+        from map_reduce.client.cache import calls as cached_calls
+
         calls = cached_calls.describe_calls(CALL_STAGE, "map", job.map, cache)
         limits = replace(limits, cache_key=calls.key)
         plan_cache = partial(_plan_cache, access, job.name, calls)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce.client.inputs.files.file_listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
@@ -13,17 +13,9 @@ from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_address, is_address
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import redact_address
 from map_reduce.util.user_warnings import warn
 from map_reduce.writers.formats import split_format
-
-if TYPE_CHECKING:
-    from map_reduce.readers.storage import hdfs as storage_hdfs
-    from map_reduce.readers.storage import store
-else:  # most results are saved in a folder
-    store = LazyModule("map_reduce.readers.storage.store")
-    storage_hdfs = LazyModule("map_reduce.readers.storage.hdfs")
 
 _FORMATS_BY_SUFFIX = {
     "csv": ("csv", "csv-raw"),
@@ -57,6 +49,9 @@ def open_destination(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return FolderDestination(Path(path))
+    from map_reduce.readers.storage import hdfs as storage_hdfs
+    from map_reduce.readers.storage import store
+
     if path.partition("://")[0].lower() not in (*store.OBJECT_STORES, *storage_hdfs.SCHEMES):
         raise OutputError(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "

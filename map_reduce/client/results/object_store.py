@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import tempfile
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -20,23 +21,12 @@ from map_reduce.client.results.publishing import (
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import Storage
-from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.redaction import redact_address
 
 if TYPE_CHECKING:
-    import tempfile
     from concurrent import futures
 
-    from map_reduce.readers.storage import hdfs, remote, store_errors
-else:  # most results are saved in a folder
-    shutil, tempfile, futures = (
-        LazyModule("shutil"),
-        LazyModule("tempfile"),
-        LazyModule("concurrent.futures"),
-    )
-    remote = LazyModule("map_reduce.readers.storage.remote")
-    store_errors = LazyModule("map_reduce.readers.storage.store_errors")
-    hdfs = LazyModule("map_reduce.readers.storage.hdfs")
 
 log = LazyLogger(__name__)
 
@@ -60,6 +50,8 @@ class StoreDestination:
     """A place in a store. Uploaded files can be seen there only after they are published."""
 
     def __init__(self, address: str, options: str) -> None:
+        from map_reduce.readers.storage import remote, store_errors
+
         self._address = address
         self._display_name = redact_address(address)
         self._format_error = partial(
@@ -97,6 +89,8 @@ class StoreDestination:
                 raise not_empty_error(self, min(sizes))
 
     def __enter__(self) -> StoreDestination:
+        from concurrent import futures
+
         self.check()
         folder = tempfile.TemporaryDirectory(prefix="map-reduce-save-")
         self._folder = Path(self._cleanup.enter_context(folder))
@@ -137,6 +131,8 @@ class StoreDestination:
 
     def publish(self) -> list[str]:
         """Write the manifest, commit all uploads, and return their addresses."""
+        from map_reduce.readers.storage import hdfs
+
         with self._translating_errors():
             for upload in self._uploads.values():
                 upload.result()
@@ -183,6 +179,8 @@ class StoreDestination:
 
     def _sizes(self) -> dict[str, int]:
         """Return the sizes of the files that are there, by name."""
+        from map_reduce.readers.storage import hdfs
+
         return {
             name: size for name, size in self._list_all().items() if not hdfs.is_unfinished(name)
         }

@@ -9,11 +9,12 @@ and deletes them after an error.
 from __future__ import annotations
 
 import re
+import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from map_reduce.client.results.fetch import ResultPairs, fetch_result
 from map_reduce.client.results.publishing import Destination
@@ -23,23 +24,9 @@ from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
-from map_reduce.util.lazy import LazyModule
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import Header, is_csv, split_format, unwritable_error
 from map_reduce.writers.text import encode_lines, line_formatter
-
-if TYPE_CHECKING:
-    import shutil
-
-    from map_reduce.client.results import csv_headers
-else:  # most results are saved in a folder, and without a header
-    csv_headers = LazyModule("map_reduce.client.results.csv_headers")
-    shutil, tempfile, futures = (
-        LazyModule("shutil"),
-        LazyModule("tempfile"),
-        LazyModule("concurrent.futures"),
-    )
-
 
 _SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
 
@@ -111,6 +98,8 @@ class _CsvRows:
 
     def finish(self, paths: list[Path], header: Header) -> None:
         if header or any(shapes.has_names for shapes in self._shapes.values()):
+            from map_reduce.client.results import csv_headers
+
             files = {path: self._shapes[path].summarize() for path in paths}
             csv_headers.add_headers(files, self._form, header)
 
@@ -173,6 +162,8 @@ def save_job_files(
     """
     if not is_csv(format):
         return save_task_files(parts, destination, format, access)
+    from map_reduce.client.results import csv_headers
+
     listed = [*parts]
 
     def add_headers(paths: list[Path]) -> None:

@@ -7,14 +7,7 @@ from collections import Counter
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.fingerprints import fingerprint
-else:  # only for jobs with a cache
-    fingerprint = LazyModule("map_reduce.fingerprints.fingerprint")
+from map_reduce.fingerprints.fingerprint import fingerprint_items
 
 
 class EarlierCalls:
@@ -39,7 +32,7 @@ class EarlierCalls:
         """Give a record its earlier outcome, if it has one. Call this for each record in turn."""
         if self._has_cache:
             known_by = [call.item, call.seed] if call.seed else [call.item]
-            call.digest = fingerprint.fingerprint_items(known_by).digest
+            call.digest = fingerprint_items(known_by).digest
         if self._origin != call.origin:
             self._origin = call.origin
             self._occurrences.clear()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from map_reduce import maps, reducers
 from map_reduce.counters import PerTask, TaskFunction
@@ -17,12 +17,6 @@ from map_reduce.execution.pipeline.keys import frozen, key_function
 from map_reduce.execution.pipeline.side_inputs import read_table
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.execution.pipeline import placed_items
-else:  # only for pipelines with a seed or a sample
-    placed_items = LazyModule("map_reduce.execution.pipeline.placed_items")
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -68,6 +62,8 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.CallPlaced):
         return lambda placed: function(placed.item)
     if isinstance(part, plan.PlacedOperation):
+        from map_reduce.execution.pipeline import placed_items
+
         return placed_items.adapt(part, function)
     return function
 
@@ -182,6 +178,8 @@ class _StageProgram:
             else:
                 put_before, function = self._item_function(operation, task)
                 if isinstance(operation, plan.PlacedOperation):
+                    from map_reduce.execution.pipeline import placed_items
+
                     function = placed_items.adapt(operation, function)
                 chain = put_before(_traced(function, label, task), label, chain)
         return chain
@@ -203,6 +201,8 @@ class _StageProgram:
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)
             case plan.PlaceRecords() | plan.NumberBatches():
+                from map_reduce.execution.pipeline import placed_items
+
                 return fusion.transform, placed_items.make_placer(operation, task.locate)
             case plan.KeyItems():
                 return fusion.transform, _pair_function(operation)

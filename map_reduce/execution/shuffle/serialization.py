@@ -27,16 +27,7 @@ from typing import Any, BinaryIO
 from map_reduce.errors import FunctionError, MapReduceError
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.objects import is_pickled_as_list
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.native import compiled
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.pickling import pickler
-else:
-    pickler = LazyModule("map_reduce.pickling.pickler")
-
 
 SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
 _TEXTS = frozenset((str, bytes))
@@ -157,9 +148,13 @@ def read_iterator(value: Any) -> Any:
 
 def dumps(value: Any) -> bytes:
     """Pickle a value, with the items of its iterators. Raises what either raises."""
+    from map_reduce.pickling import pickler
+
     return pickler.dump_bytes(value, pickler.IteratorReadingPickler)
 
 
 def dumps_unread(value: Any) -> bytes:
     """Pickle a value with nothing in place of its iterators, which are not read."""
+    from map_reduce.pickling import pickler
+
     return pickler.dump_bytes(value, pickler.IteratorSkippingPickler)

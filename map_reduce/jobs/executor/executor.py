@@ -65,18 +65,13 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
-from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
-    from map_reduce.cache import store as cache_store
     from map_reduce.cache.store import CacheStore
-    from map_reduce.jobs.executor import entry_uploads
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.restored import RestoredJobs
-else:  # only for jobs with a cache, or with limits for calls
-    cache_store = LazyModule("map_reduce.cache.store")
-    entry_uploads = LazyModule("map_reduce.jobs.executor.entry_uploads")
 
 log = LazyLogger(__name__)
 
@@ -346,6 +341,8 @@ class Executor:
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)
             if (put := self._entry_storer(order)) is not None:
+                from map_reduce.jobs.executor import entry_uploads
+
                 uploads = entry_uploads.EntryUploads(self._driver, put)
                 assignment.made_entry = uploads.add
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
@@ -364,6 +361,8 @@ class Executor:
             return partial(self._journals().put, order.attempt, work.calls)
         if work.cache is None or store is None:
             return None
+        from map_reduce.cache import store as cache_store
+
         owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
         return partial(store.put, work.cache.split.key, owner=owner)
 

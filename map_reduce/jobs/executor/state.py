@@ -62,12 +62,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.workers import call_link
-else:  # only for stages with limits for calls
-    call_link = LazyModule("map_reduce.workers.call_link")
 
 HEARTBEATS_AT_ONCE_MAX = 50
 
@@ -154,6 +151,8 @@ class ExecutorState:
         self._admission.admit(order.attempt.job_id, self._now_s())
         self.orders[order.attempt] = order
         if isinstance(order.work, MapWork) and (calls := order.work.calls) is not None:
+            from map_reduce.workers import call_link
+
             self.call_links[order.attempt] = call_link.CallLink(calls.allowance, self._now_s)
         return Done(), True
 

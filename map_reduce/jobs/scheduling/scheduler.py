@@ -149,12 +149,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, NO_NODE_S_MAX, TASK_UNLISTED_S
-from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.jobs.scheduling import call_stage
-else:  # only for stages with limits for calls
-    call_stage = LazyModule("map_reduce.jobs.scheduling.call_stage")
 
 NO_TASKS = TaskQueue()
 
@@ -241,6 +238,8 @@ class JobScheduler:
         self.attempts = self._running.attempts
         self.calls: call_stage.CallStage | None = None
         if stage.calls is not None:
+            from map_reduce.jobs.scheduling import call_stage
+
             self.calls = call_stage.CallStage(
                 spec,
                 self.ledger,

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import accumulate, chain, compress
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -49,12 +48,6 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.jobs.scheduling import call_tasks
-else:  # only for stages with limits for calls
-    call_tasks = LazyModule("map_reduce.jobs.scheduling.call_tasks")
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
@@ -161,6 +154,8 @@ class StageSequence:
             splits = parts_to_splits(parts, as_items=True, has_origins=has_origins)
             stage = self._current
             if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
+                from map_reduce.jobs.scheduling import call_tasks
+
                 return tuple(call_tasks.join_splits(splits))
             return splits
         assert self._spec.plan is not None

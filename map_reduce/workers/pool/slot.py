@@ -31,7 +31,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
-from map_reduce.util.lazy import LazyLogger, LazyModule
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
@@ -61,10 +61,7 @@ from map_reduce.workers.pool.handle import WorkerHandle
 from map_reduce.workers.pool.idle import IdleWorkers
 
 if TYPE_CHECKING:
-    from map_reduce.workers import crashes, trace_file
-else:  # only for attempts that fail
-    crashes = LazyModule("map_reduce.workers.crashes")
-    trace_file = LazyModule("map_reduce.workers.trace_file")
+    from map_reduce.workers import crashes
 
 
 class WakeupPipe:
@@ -224,6 +221,8 @@ class Slot:
                 self._send_run(task)
             return self._supervise(task)
         except Exception as error:  # noqa: BLE001  the attempt needs an outcome
+            from map_reduce.workers import crashes
+
             self._end_worker()
             return crashes.describe_exception(
                 error, task.order.shown_attempt, self._launch.node
@@ -360,6 +359,8 @@ class Slot:
                 self._interrupt(task)
                 return None, None
             if worker.closed:
+                from map_reduce.workers import crashes
+
                 position = _last_position(task, folder)
                 self._read_output(task, EVERYTHING, last=True)
                 cause_of_exit = self._end_worker()
@@ -370,6 +371,8 @@ class Slot:
                 if worker.set_ups:
                     _, overdue = min(worker.set_ups.values(), key=itemgetter(0))
                     return self._fail_set_up(task, SetUpFailed(overdue.describe_timeout())), None
+                from map_reduce.workers import crashes
+
                 position = _last_position(task, folder)
                 now_s = time.monotonic()
                 self._interrupt(task)
@@ -378,6 +381,8 @@ class Slot:
                 ), None
 
     def _fail_set_up(self, task: Assignment, failed: SetUpFailed) -> Failed:
+        from map_reduce.workers import crashes
+
         self._interrupt(task)
         node = self._launch.node
         return crashes.describe_set_up_failure(task.order, node, failed.text, failed.is_local)
@@ -480,6 +485,8 @@ class Slot:
             late = "" if worker.closed else f"it was not ready within {wait_s:g} s; "
             reason = late + worker.startup_output()
             reason += f" ({self._end_worker()})"
+        from map_reduce.workers import crashes
+
         return crashes.describe_start_failure(task.order, self._launch.node, START_TRIES, reason)
 
     @property
@@ -549,5 +556,7 @@ def _poll_timeout_ms(timeout_s: float) -> int:
 
 
 def _last_position(task: Assignment, folder: Path) -> crashes.AttemptPosition:
+    from map_reduce.workers import crashes, trace_file
+
     entry = trace_file.TraceEntry.parse(trace_file.read_trace(trace_file_path(folder, task.number)))
     return crashes.AttemptPosition(entry, task.current, task.records)

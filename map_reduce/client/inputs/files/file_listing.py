@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import stat
@@ -28,24 +29,15 @@ from map_reduce.errors import (
     is_missing_package,
 )
 from map_reduce.messages import FileText, Storage, TextFormat, UnreadFile
-from map_reduce.util.lazy import LazyModule
+from map_reduce.readers import kinds as readers_kinds
+from map_reduce.readers.storage import local, table_folders
+from map_reduce.readers.storage import pipes as storage_pipes
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
-    import glob
-
-    from map_reduce.readers import kinds as readers_kinds
-    from map_reduce.readers.storage import local, table_folders
-    from map_reduce.readers.storage import pipes as storage_pipes
     from map_reduce.readers.storage.file_search import FoundFiles
     from map_reduce.readers.storage.file_status import StoredFile
-else:  # only for files
-    glob = LazyModule("glob")
-    storage_pipes = LazyModule("map_reduce.readers.storage.pipes")
-    local = LazyModule("map_reduce.readers.storage.local")
-    table_folders = LazyModule("map_reduce.readers.storage.table_folders")
-    readers_kinds = LazyModule("map_reduce.readers.kinds")
 
 
 WARNINGS_MAX = 3

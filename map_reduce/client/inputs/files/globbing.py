@@ -9,28 +9,19 @@ found once. A file that is named in full is read as often as it is named.
 from __future__ import annotations
 
 import fnmatch
+import glob
 import os
 import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from map_reduce.errors import (
     InputMissingError,
     shortened,
 )
-from map_reduce.util.lazy import LazyModule
+from map_reduce.readers.storage import local, patterns
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
-
-if TYPE_CHECKING:
-    import glob
-
-    from map_reduce.readers.storage import local, patterns
-else:  # only for files
-    glob = LazyModule("glob")
-    local = LazyModule("map_reduce.readers.storage.local")
-    patterns = LazyModule("map_reduce.readers.storage.patterns")
 
 
 def expand_pattern(path: str) -> list[str]:

@@ -16,19 +16,13 @@ import itertools
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.messages import InlineItems
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.shipping.items import pickle_items
-from map_reduce.util.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from map_reduce.client.inputs.items import snapshots
-else:  # only for iterators
-    snapshots = LazyModule("map_reduce.client.inputs.items.snapshots")
 
 TASKS_PER_SLOT = 4
 """Tasks for each slot if the input's length is known and its size allows it."""
@@ -62,6 +56,8 @@ def stable_items(items: Iterable[Any]) -> Iterator[Any]:
     source = iter(items)
     if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
         return source  # a list or another collection that keeps its items
+    from map_reduce.client.inputs.items import snapshots
+
     return snapshots.snapshot_if_mutated(source)
 
 
