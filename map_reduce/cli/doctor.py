@@ -14,11 +14,11 @@ import platform
 import resource
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce._version import PYTHON, VERSION
+from map_reduce._version import PYTHON, describe_build, describe_this_build
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
@@ -33,7 +33,8 @@ from map_reduce.client.cluster.packages import (
 )
 from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages import NodeStatus
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
 from map_reduce.server.discovery import certs_in_use, find_cluster
 from map_reduce.server.health import ADVICE
@@ -82,7 +83,7 @@ def _all_pass(results: list[CheckResult]) -> bool:
 
 
 def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
-    yield CheckResult(f"map-reduce {VERSION}, Python {platform.python_version()}")
+    yield CheckResult(f"map-reduce {describe_this_build()}, Python {platform.python_version()}")
     if native.compiled is None:  # it is optional, so this is no problem
         advice = "install a C compiler and Python's headers, and then map-reduce again"
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
@@ -199,12 +200,27 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     if pythons - {PYTHON}:
         text = f"the nodes run Python {', '.join(sorted(pythons))}, and this is Python {PYTHON}"
         yield CheckResult(text, 1, "submit jobs with the same Python version as the nodes")
-    versions = {node.version for node in report.nodes.values()}
-    if len(versions) > 1:
-        text = f"the nodes run different versions: {', '.join(sorted(versions))}"
-        yield CheckResult(text, 1, "finish the upgrade, one node after another")
+    yield from _check_builds(report.nodes.values())
     if size in SMALL_RING_WARNINGS:
         yield CheckResult(SMALL_RING_WARNINGS[size], is_note=True)
+
+
+def _check_builds(nodes: Iterable[NodeStatus]) -> Iterator[CheckResult]:
+    """A client with other code is only a note, because clients are upgraded last."""
+    places: dict[str, list[Member]] = {}
+    for node in nodes:
+        build = describe_build(node.version, node.code_digest)
+        places.setdefault(build, []).append(node.member)
+    own = describe_this_build()
+    if len(places) > 1:
+        lines = [f"{build} on {list_nodes(places[build])}" for build in sorted(places)]
+        text = "\n           ".join(["the nodes run different versions:", *lines])
+        yield CheckResult(text, 1, "finish the upgrade, one node after another")
+    elif own in places:
+        yield CheckResult(f"the nodes run map-reduce {own}, as this machine does")
+    elif places:
+        text = f"the nodes run map-reduce {min(places)}, and this machine has {own}"
+        yield CheckResult(text, is_note=True)
 
 
 def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:

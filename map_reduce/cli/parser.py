@@ -10,7 +10,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce._version import VERSION
+from map_reduce._version import describe_this_build
 from map_reduce.cli.command_groups import list_in_groups
 from map_reduce.cli.flags import (
     NETWORK_HOSTS_MAX,
@@ -61,10 +61,24 @@ DUE_DAYS = 30
 """Days before its end when a certificate is due for renewal; nodes begin to warn later."""
 
 
+class _PrintVersion(argparse.Action):
+    """Unlike argparse's own action, it reads the code for its digest only if the flag is given."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        print(f"map-reduce {describe_this_build()}")
+        parser.exit()
+
+
 def build_parser() -> Parser:
     """Return the parser of all commands. The option ``command`` is the function to run."""
     parser = Parser(prog="map-reduce", description="MapReduce on a ring of equal nodes.")
-    parser.add_argument("--version", action="version", version=f"map-reduce {VERSION}")
+    parser.add_argument(
+        "--version",
+        action=_PrintVersion,
+        nargs=0,
+        default=argparse.SUPPRESS,
+        help="print the version and the digest of its code",
+    )
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     add_run_command(commands).set_defaults(command=lambda options: run_command.run_job(options))
     _add_job_commands(commands)

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from map_reduce._version import describe_build
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
 from map_reduce.client.cluster.status import ClusterStatus, collect_status, usage_fields
@@ -74,6 +75,7 @@ def _node(node: NodeStatus) -> dict[str, Any]:
         "successors": [str(member) for member in node.successors],
         "python": node.python,
         "version": node.version,
+        "code_digest": node.code_digest,
         "up_s": round(node.up_s, 3),
         "problems": [{"word": word.word, "text": word.text} for word in node.problems],
         **usage_fields(node),
@@ -115,6 +117,11 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
     lines += [f"{member!s:<{width}}does not answer" for member in status.silent]
     lines += ["", f"{'address':<{width}}{'processors':<14}{'memory':<21}disk"]
     lines += [f"{node.member!s:<{width}}{_usage_text(node)}" for node in status.nodes]
+    lines += ["", f"{'address':<{width}}version"]
+    lines += [
+        f"{node.member!s:<{width}}{describe_build(node.version, node.code_digest)}"
+        for node in status.nodes
+    ]
     jobs = [(node, job) for node in status.nodes for job in node.jobs]
     listed = {job.job_id for _, job in jobs}
     for node in status.nodes:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from map_reduce._version import PYTHON, VERSION
+from map_reduce._version import PYTHON, VERSION, digest_code
 from map_reduce.deployment.planning import HostPlatform
 from map_reduce.deployment.requirements import (
     OWN_NAME,
@@ -36,7 +36,8 @@ class HostRelease(NamedTuple):
     """The wheels for one platform.
 
     Attributes:
-        name: changes whenever their content does.
+        name: the version, the digest of this library's code, and a checksum of all that is
+            installed with it. So it changes whenever the content of the wheels does.
         differences: a sentence for each package that has another version on this machine.
     """
 
@@ -65,13 +66,13 @@ def build_release(
         fetch_wheels(platform, foreign, requirements, downloads) if foreign or requirements else {}
     )
     wheels |= fetched
-    digest, installed_bytes = hashlib.sha256(PYTHON.encode()), 0
+    checksum, installed_bytes = hashlib.sha256(PYTHON.encode()), 0
     for name in sorted(wheels):
         with zipfile.ZipFile(wheels[name]) as archive:
             entries = sorted((e.filename, e.CRC, e.file_size) for e in archive.infolist())
-        digest.update(repr(entries).encode())
+        checksum.update(repr(entries).encode())
         installed_bytes += sum(size for *_, size in entries)
-    name = f"{VERSION}-{digest.hexdigest()[:12]}"
+    name = f"{VERSION}-{digest_code()}-{checksum.hexdigest()[:8]}"
     return HostRelease(name, (*wheels.values(),), installed_bytes, _compare_versions(fetched))
 
 

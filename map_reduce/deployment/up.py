@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce._version import VERSION
+from map_reduce._version import describe_this_build
 from map_reduce.deployment import planning
 from map_reduce.deployment.agent import digest_files, find_closed, read_certificates
 from map_reduce.deployment.fleet import Fleet
@@ -179,7 +179,7 @@ class Rollout:
         if plan.install:
             if problem := planning.lack_of_room(facts, release.installed_bytes):
                 raise HostError(problem)
-            fleet.say(name, f"installing map-reduce {VERSION}")
+            fleet.say(name, f"installing map-reduce {describe_this_build()}")
             if not fleet.request(name, "install", release.wheels, release=setup.release):
                 fleet.say(
                     name,

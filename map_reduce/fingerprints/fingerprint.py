@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce._version import PYTHON, VERSION
+from map_reduce._version import PYTHON
 from map_reduce.fingerprints import declared, process
 from map_reduce.fingerprints.packages import digest_packages
 from map_reduce.fingerprints.plain import digest_literal
@@ -14,6 +14,14 @@ from map_reduce.fingerprints.walk import ROLE_PART, SHARING_PART, UNKNOWN_PART, 
 from map_reduce.job import Cache
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.readers.frames import DataFrameRows
+
+WORK_VERSION = "0.2.0.dev0"
+"""Stands for this library's code in the keys of the cache. It does not follow the releases.
+
+Change it only if the same functions give other outputs for the same input, and say so in the
+changelog: all users lose what they have cached without a ``Cache(version=…)``, paid calls too.
+The present value is the one that 0.3.0 has stored.
+"""
 
 NAMED_PARTS_MAX = 3
 
@@ -46,7 +54,7 @@ def fingerprint_code(functions: Mapping[str, Any], cache: Cache) -> Fingerprint:
     code = _complete(walk) | process.digest_settings()  # also with a version, for the tokens
     if cache.version is None:
         parts |= code
-        parts["the version of map-reduce"] = digest_literal(VERSION)
+        parts["the version of map-reduce"] = digest_literal(WORK_VERSION)
     else:
         names = NameWalk()
         names.add_roles(functions)

@@ -140,6 +140,7 @@ class NodeStatus(Response, frozen=True):
     memory: Usage = Usage()  # bytes of its machine, or of its container
     disk: Usage = Usage()  # bytes of the disk that has the least room
     log: tuple[tuple[float, str], ...] = ()  # its last warnings, after their seconds since 1970
+    code_digest: str = ""  # see ``_version.py``; a node inside a script has none
 
 
 class AcceptNodes(NodeRequest, frozen=True):

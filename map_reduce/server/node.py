@@ -33,7 +33,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from map_reduce._version import PYTHON, VERSION
+from map_reduce._version import PYTHON, VERSION, digest_code
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.service import BlockBalancer, RingBlocks
 from map_reduce.blocks.store import list_blocks
@@ -644,6 +644,7 @@ class Node:
             successors=successors,
             python=PYTHON,
             version=VERSION,
+            code_digest="" if self._alone else digest_code(),
             problems=self._problems(),
             up_s=self._clock.now_s() - self._started_s,
             log=self._log_lines(),

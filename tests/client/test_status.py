@@ -32,7 +32,7 @@ def other(value: Any) -> Any:
 
 LEFT_OUT = {
     status_json: {"watched", "log"},
-    status_text: {"block_bytes", "predecessor", "successors", "python", "version"}
+    status_text: {"block_bytes", "predecessor", "successors", "python"}
     | {"gpus", "nodes_known", "log"},
 }
 

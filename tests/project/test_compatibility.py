@@ -3,6 +3,8 @@
 ``released_VERSION.json`` lists the public surface of a release, and never changes. To make one, run
 this file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob``
 that mrjob itself does not have.
+
+0.1.0 is commit 0e30224, 0.2.0 is c681d26c, and 0.3.0 is f7770f3d.
 """
 
 import argparse
@@ -18,7 +20,7 @@ import map_reduce
 from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
-VERSIONS = ["0_1_0", "0_2_0", "0_3_0"]
+RECORDS = sorted(Path(__file__).parent.glob("released_*.json"))
 MODULES = [
     "map_reduce",
     "map_reduce.client.server_interface",
@@ -153,9 +155,9 @@ def accepts(today, then):
     return free and order[: len(old_order)] == old_order
 
 
-@pytest.fixture(params=VERSIONS)
+@pytest.fixture(params=RECORDS, ids=lambda path: path.stem)
 def release(request):
-    return json.loads(Path(__file__).with_name(f"released_{request.param}.json").read_text())
+    return json.loads(request.param.read_text())
 
 
 def test_released_names_are_there(release):

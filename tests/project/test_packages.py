@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from email.message import Message
 from pathlib import Path
 
 import pytest
+
+from map_reduce._version import describe_this_build
 
 pytestmark = pytest.mark.long
 
@@ -103,6 +106,11 @@ def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
     }
     assert package - {".so"} == {".py", ".typed"}  # the compiled part is optional
     assert (info / "licenses" / "LICENSE").exists()
+
+
+def test_a_wheel_has_the_version_and_the_digest_of_its_clone(wheel: Path) -> None:
+    installed = runpy.run_path(str(wheel / "map_reduce/_version.py"))
+    assert installed["describe_this_build"]() == describe_this_build()
 
 
 def test_metadata_are_complete(wheel: Path) -> None:

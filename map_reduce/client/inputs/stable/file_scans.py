@@ -28,7 +28,6 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce._version import VERSION
 from map_reduce.client.inputs.files.file_splits import split_file
 from map_reduce.client.inputs.files.growing_files import snapshot_file
 from map_reduce.client.inputs.files.line_boundaries import THREADS_MAX
@@ -90,7 +89,7 @@ _encode = msgspec.msgpack.encode
 
 def scan_files(files: FileInput) -> list[FileScan | InputError]:
     """Return the scan of each file, or the reason why it cannot be read."""
-    reading = digest_of(_encode((VERSION, _SCAN_VERSION, FIRST_PART_BYTES, files.format)))
+    reading = digest_of(_encode((_SCAN_VERSION, FIRST_PART_BYTES, files.format)))
     keys = [digest_of(reading + _encode((path, files.versions.get(path)))) for path in files.paths]
     known = file_memo.recall(keys)
     scans: list[FileScan | InputError | Future[FileScan | InputError]] = []

@@ -1,0 +1,76 @@
+"""The version and the digest of the code, by which people tell builds apart."""
+
+from __future__ import annotations
+
+import runpy
+import shutil
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from map_reduce import _version
+from map_reduce._version import VERSION, digest_code
+from map_reduce.cli import doctor
+from map_reduce.cli.parser import build_parser
+from map_reduce.deployment import release
+from map_reduce.messages import NodeStatus
+from map_reduce.messages.identifiers import Address, Member
+
+
+def digest_in(package: Path) -> str:
+    return runpy.run_path(str(package / "_version.py"))["digest_code"]()
+
+
+def test_the_command_prints_the_version_and_the_digest(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        build_parser().parse_args(["--version"])
+    assert capsys.readouterr().out == f"map-reduce {VERSION} (code {digest_code()})\n"
+
+
+def test_what_up_installs_has_the_digest_of_the_clone(tmp_path: Path) -> None:
+    with zipfile.ZipFile(release._pack_library(tmp_path)) as wheel:
+        wheel.extractall(tmp_path)
+    assert digest_in(tmp_path / "map_reduce") == digest_code()
+
+
+def test_the_digest_follows_the_source_and_nothing_else(tmp_path: Path) -> None:
+    shutil.copy(_version.__file__, tmp_path)
+    source = tmp_path / "part/a.py"
+    source.parent.mkdir()
+    source.write_text("x = 1")
+    first = digest_in(tmp_path)
+    for name in ("_kernel.so", "part/a.pyc", "part/a.py~", "part/.#a.py"):
+        (tmp_path / name).write_text("other")
+    assert digest_in(tmp_path) == first
+    source.write_text("x = 2")
+    edited = digest_in(tmp_path)
+    source.rename(tmp_path / "part/b.py")
+    assert len({first, edited, digest_in(tmp_path)}) == 3
+
+
+def check(*builds: tuple[str, str]) -> doctor.CheckResult:
+    members = [Member(Address("host", port), 1) for port in range(1, len(builds) + 1)]
+    [result] = doctor._check_builds(
+        NodeStatus(member, 1, 1, 0, 0, 0, (), None, (), "3", version, code_digest=digest)
+        for member, (version, digest) in zip(members, builds, strict=True)
+    )
+    return result
+
+
+def test_the_doctor_names_nodes_whose_code_differs() -> None:
+    result = check(("0.4.0", "aa"), ("0.4.0", "bb"), ("0.4.0", "aa"))
+    assert result.status == 1
+    assert "0.4.0 (code aa) on host:1, host:3\n" in result.text
+    assert result.text.endswith("0.4.0 (code bb) on host:2")
+
+
+def test_the_doctor_notes_a_client_with_other_code() -> None:
+    same, other, older = map(check, [(VERSION, digest_code()), (VERSION, "aa"), ("0.2.0.dev0", "")])
+    assert [(each.status, each.is_note) for each in (same, other, older)] == [
+        (0, False),
+        (0, True),
+        (0, True),
+    ]
+    assert "(code aa), and this machine has" in other.text
+    assert "run map-reduce 0.2.0.dev0, and" in older.text
