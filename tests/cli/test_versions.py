@@ -13,9 +13,9 @@ from map_reduce import _version
 from map_reduce._version import VERSION, digest_code
 from map_reduce.cli import doctor
 from map_reduce.cli.parser import build_parser
-from map_reduce.deployment import release
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.ssh_setup import release
 
 
 def digest_in(package: Path) -> str:
