@@ -11,15 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]) -> None:
@@ -45,14 +38,14 @@ def track_class(token: str, make: Callable[[], Any]) -> Any:
     """Return this process's class for the token; the one that ``make`` returns if there is none."""
     current = resolve(token)
     if current == token:
-        cls = machinery._lookup_class_or_track(token, make())
+        cls = cloudpickle_internals.find_or_track(token, make())
         if cls in PROCESS.provisional_classes:
             PROCESS.provisional_classes.discard(cls)
             PROCESS.filled.discard(cls)
         return cls
-    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(current)
+    cls = cloudpickle_internals.find_tracked(current)
     if cls is None:
-        cls = machinery._lookup_class_or_track(current, make())
+        cls = cloudpickle_internals.find_or_track(current, make())
         PROCESS.provisional_classes.add(cls)
     else:
         PROCESS.filled.add(cls)

@@ -15,7 +15,6 @@ possible, because functions, classes and other modules can refer to them, too.
 from __future__ import annotations
 
 import copyreg
-import importlib
 import io
 import pickle
 import types
@@ -25,19 +24,11 @@ from functools import partial
 from typing import Any
 
 from map_reduce.errors import FunctionError
+from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
 from map_reduce.util.user_warnings import warn
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from map_reduce.pickling import pickler
-else:
-    pickler = LazyModule("map_reduce.pickling.pickler")
-
 
 _PLAIN_TYPES = frozenset((int, float, complex, str, bool, type(None)))
 
@@ -171,6 +162,8 @@ class _ComparingFile(io.RawIOBase):
 
 
 def _pickles_to(value: Any, expected: bytes) -> bool:
+    from map_reduce.pickling import pickler
+
     file = _ComparingFile(expected)
     try:
         pickler.Pickler(file, protocol=PROTOCOL).dump(value)
@@ -184,7 +177,7 @@ def _pickles_to(value: Any, expected: bytes) -> bool:
 def change_installed(changed: Mapping[str, Mapping[str, Any]]) -> None:
     """Apply these changes to the modules of these names."""
     if changed:  # loading a change can need this module, which imports some that are changed
-        importlib.import_module("cloudpickle.cloudpickle")
+        cloudpickle_internals.load_cloudpickle()
     when_imported({name: partial(_apply_or_warn, changes) for name, changes in changed.items()})
 
 

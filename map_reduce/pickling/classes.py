@@ -21,19 +21,10 @@ import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import aliases
+from map_reduce.pickling import aliases, cloudpickle_internals
 from map_reduce.pickling.ctypes_objects import order_structure_attributes, reduce_ctypes_type
 from map_reduce.pickling.introspection import get_static_attribute
 from map_reduce.pickling.ownership import is_user_class
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
 
 PLAIN_METACLASSES = (type, abc.ABCMeta, type(typing.Protocol))
 
@@ -85,7 +76,7 @@ def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict
     extra = {"installed": installed}
     if issubclass(value, enum.Enum):
         return _reduce_enum(value, origin, extra)
-    _, arguments, (attributes, _), *_ = machinery._dynamic_class_reduce(value)
+    arguments, attributes = cloudpickle_internals.take_class_apart(value)
     if "_fields_" in attributes and type(value).__module__ in ("_ctypes", "ctypes._endian"):
         attributes = order_structure_attributes(attributes)
     if installed not in PLAIN_METACLASSES and kind is installed and origin.hook_base is None:
@@ -157,11 +148,11 @@ def make_class(
 
 def make_by_package(metaclass: Any, name: str, *arguments: Any) -> type:
     """Return a class without its state, of a metaclass from an installed package."""
-    bases, body, identifier, extra = arguments
+    bases, body, identifier, _ = arguments
     try:
         cls: type = aliases.track_class(
             identifier,
-            lambda: machinery._make_skeleton_class(metaclass, name, bases, body, None, extra),
+            lambda: cloudpickle_internals.make_empty_class(metaclass, name, bases, body),
         )
     except Exception as error:
         raise TypeError(
@@ -207,7 +198,7 @@ def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> No
     attributes, extra = definition
     installed = extra.get("installed")
     if installed is None:  # pickled by version 0.1.0
-        machinery._class_setstate(cls, definition)
+        cloudpickle_internals.set_class_state(cls, definition)
         return
     for name, attribute in attributes.items():
         if name != "_abc_impl":
@@ -223,7 +214,7 @@ def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> No
 def _reduce_enum(
     value: Any, origin: ClassOrigin, extra: dict[str, Any]
 ) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
-    attributes, _ = machinery._class_getstate(value)
+    attributes = cloudpickle_internals.get_class_attributes(value)
     for name in (*_ENUM_INTERNALS, *value.__members__):
         attributes.pop(name, None)
     layout = _layout(value._member_type_)
@@ -235,7 +226,7 @@ def _reduce_enum(
         member._name_: {k: v for k, v in vars(member).items() if k not in _MEMBER_INTERNALS}
         for member in value.__members__.values()
     }
-    identifier = machinery._get_or_create_tracker_id(value)
+    identifier = cloudpickle_internals.identifier_for(value)
     arguments = tuple(origin), value.__name__, value.__bases__, members, identifier, None
     return make_enum, arguments, attributes, extra
 

@@ -7,34 +7,15 @@ as long as everything else that is done to send them.
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 import types
 import typing
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
-if TYPE_CHECKING:
-    import inspect
-
-    from cloudpickle import cloudpickle as machinery
-else:
-    inspect = LazyModule("inspect")
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
-if typing.TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
+from map_reduce.pickling import cloudpickle_internals
+from map_reduce.pickling.lazy_imports import read_global
 
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 """Annotations are evaluated on access."""
@@ -48,23 +29,12 @@ def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] 
     module_name = getattr(value, "__module__", None)
     name = name or getattr(value, "__qualname__", None)
     if module_name is None or name is None:
-        return machinery._lookup_module_and_qualname(value, name)  # type: ignore[no-any-return]
+        return cloudpickle_internals.search_modules(value, name)
     module = None if module_name == "__main__" else sys.modules.get(module_name)
     target: Any = module
     for part in name.split("."):
         target = getattr(target, part, None)
     return (module, name) if module is not None and target is value else None
-
-
-def is_sent_by_value(module: types.ModuleType) -> bool:
-    """Whether the script has called ``cloudpickle.register_pickle_by_value`` for the module."""
-    return "cloudpickle" in sys.modules and machinery._is_registered_pickle_by_value(module)
-
-
-def used_submodules(code: types.CodeType, uses: Iterable[Any]) -> list[types.ModuleType]:
-    """Return the modules that the code reaches as attributes of the packages that it uses."""
-    packages = [item for item in uses if isinstance(item, types.ModuleType)]
-    return machinery._find_imported_submodules(code, packages) if packages else []
 
 
 def unwrap(function: Any) -> Any:
@@ -116,7 +86,7 @@ def globals_in_annotations(
     used = {}
     for annotation in annotations.values():
         for name in _names_in_annotation(annotation):
-            value = namespace.get(name)
+            value = read_global(namespace, name)
             if isinstance(value, type | types.ModuleType) or type(value).__module__ == "typing":
                 used[name] = value
     return used

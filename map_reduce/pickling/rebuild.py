@@ -23,18 +23,9 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import aliases, classes, ownership
+from map_reduce.pickling import aliases, classes, cloudpickle_internals, ownership
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-
 
 Namespace = dict[str, Any]
 
@@ -179,7 +170,7 @@ def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, An
         aliases.add_globals(main, uses)
         exec(marshal.loads(code), main)
         PROCESS.executed_classes[identifier] = main[name]
-        machinery._lookup_class_or_track(identifier, main[name])
+        cloudpickle_internals.find_or_track(identifier, main[name])
     return PROCESS.executed_classes[identifier]
 
 
@@ -189,7 +180,7 @@ def find_declared_class(identifier: str, name: str) -> Any:
     Raises:
         LookupError: it has not.
     """
-    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(aliases.resolve(identifier))
+    cls = cloudpickle_internals.find_tracked(aliases.resolve(identifier))
     if cls is None:
         raise LookupError(
             f"the class {name} is defined in another script. Define it in a module beside the "
@@ -445,7 +436,7 @@ def make_type_parameter(
     identifier."""
     parameter = getattr(typing, kind)(name, *constraints, **settings)
     parameter.__module__ = module
-    return machinery._lookup_class_or_track(identifier, parameter)
+    return cloudpickle_internals.find_or_track(identifier, parameter)
 
 
 def make_alias(name: str, module: str, box: list[Any]) -> Any:

@@ -21,24 +21,20 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
-from map_reduce.pickling import buffers, markers, objects, ownership, state, unsent
+from map_reduce.pickling import (
+    buffers,
+    cloudpickle_internals,
+    markers,
+    objects,
+    ownership,
+    state,
+    unsent,
+)
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode, PieceReference
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-
-    from map_reduce.pickling import arrays, introspection, pickler
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
-    arrays = LazyModule("map_reduce.pickling.arrays")
-    pickler = LazyModule("map_reduce.pickling.pickler")
-    introspection = LazyModule("map_reduce.pickling.introspection")
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
@@ -129,6 +125,8 @@ class Restorer:
         if form == state.FUNCTION:
             return kind is types.FunctionType and self._is_same_function(node, current)
         if form == state.DISPATCHER:
+            from map_reduce.pickling import introspection
+
             return (
                 kind is types.FunctionType
                 and introspection.dispatch_implementations(current) is not None
@@ -169,7 +167,7 @@ class Restorer:
         if node.token is not None:
             markers.register(value, node.token)
         if node.form == state.CLASS and node.detail[1] is not None and PROCESS.is_worker:
-            machinery._lookup_class_or_track(node.detail[1], value)
+            cloudpickle_internals.find_or_track(node.detail[1], value)
             PROCESS.filled.add(value)
 
     def _get_value(self, part: Any) -> Any:
@@ -276,9 +274,13 @@ class Restorer:
         if isinstance(piece, ArrayPiece):
             if piece.replaces_import:
                 return False
+            from map_reduce.pickling import arrays
+
             writer = arrays.ArrayPickler(file)
             left_out = writer.buffers
         else:
+            from map_reduce.pickling import pickler
+
             writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
         if type(writer) is not state.TreePickler and not (is_contents and state.is_flat(current)):
             writer.persistent_id = references.persistent_id  # type: ignore[method-assign]

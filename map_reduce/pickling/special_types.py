@@ -12,21 +12,14 @@ import io
 import operator
 import sys
 import types
-import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from map_reduce.pickling import ctypes_objects, markers, objects, rebuild
+from map_reduce.pickling import cloudpickle_internals, ctypes_objects, markers, objects, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
-from map_reduce.util.lazy import LazyModule
-
-if typing.TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 PLAIN_TYPES = frozenset((int, float, str, bytes, bool, tuple, type(None)))
 
@@ -68,7 +61,7 @@ def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
         return None
     if kind.__module__ not in CLOUDPICKLE_TYPE_MODULES and "cloudpickle" not in sys.modules:
         return None  # importing it takes longer than a small job, and nobody has added types to it
-    return machinery.Pickler._dispatch_table.get(kind)  # type: ignore[no-any-return]
+    return cloudpickle_internals.find_type_reducer(kind)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -179,7 +172,7 @@ def reduce_typing_by_value(value: Any) -> Any:
     if getattr(value, "has_default", bool)():
         settings["default"] = value.__default__
     constraints = getattr(value, "__constraints__", ())
-    identifier = machinery._get_or_create_tracker_id(value)
+    identifier = cloudpickle_internals.identifier_for(value)
     return rebuild.make_type_parameter, (
         kind,
         value.__name__,
@@ -216,11 +209,11 @@ def struct_arguments(
     return (
         value.__name__,
         value.__module__,
-        machinery._get_bases(value),
+        cloudpickle_internals.get_written_bases(value),
         fields,
         settings,
         None if after_init is None else [after_init],
-        machinery._get_or_create_tracker_id(value),
+        cloudpickle_internals.identifier_for(value),
         None,
     )
 

@@ -15,28 +15,29 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from map_reduce.pickling import classes as pickling_classes
-from map_reduce.pickling import introspection, markers, ownership, state, unsent
+from map_reduce.pickling import (
+    cloudpickle_internals,
+    introspection,
+    markers,
+    ownership,
+    state,
+    unsent,
+)
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
+from map_reduce.pickling.cloudpickle_internals import is_sent_by_value
 from map_reduce.pickling.introspection import (
     dispatch_implementations,
-    is_sent_by_value,
     locate,
     owning_module,
 )
+from map_reduce.pickling.lazy_imports import LAZY_IMPORT
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import replaced_original
 from map_reduce.pickling.state import KEEP, ArrayPiece, ObjectNode, PickledPiece, PieceReference
 from map_reduce.shipping.used_names import names_and_strings_in
 from map_reduce.util.bytecode import find_filled_on_demand
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-if TYPE_CHECKING:
-    from cloudpickle import cloudpickle as machinery
-else:
-    machinery = LazyModule("cloudpickle.cloudpickle")
 
 ENTRIES_MAX = 100
 """The entries of a larger container are pickled together, which is faster than a node for each."""
@@ -411,7 +412,7 @@ class Snapshot:
         if form == state.CLASS:
             for base in value.__bases__:
                 self._part(base, _Location(base.__qualname__, ""))
-            identifier = None if locate(value) else machinery._get_or_create_tracker_id(value)
+            identifier = None if locate(value) else cloudpickle_internals.identifier_for(value)
             return (value.__module__, value.__qualname__), identifier
         if form == state.FUNCTION:
             return value.__globals__["__name__"], marshal.dumps(value.__code__)
@@ -539,7 +540,8 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
     """Return a test for entries that Python or an installed package makes during the import."""
     if form == state.MODULE:
         return lambda name, value: (
-            value is not None and sys.modules.get(f"{owner.__name__}.{name}") is value
+            type(value) is LAZY_IMPORT
+            or (value is not None and sys.modules.get(f"{owner.__name__}.{name}") is value)
         )
     if form == state.INSTANCE and issubclass(type(owner), enum.Enum):
         return lambda name, value: (

@@ -31,6 +31,7 @@ import codecs
 import encodings
 import functools
 import gc
+import inspect
 import re
 import signal
 import sys
@@ -54,15 +55,6 @@ from map_reduce.shipping.used_names import (
     string_constants,
 )
 from map_reduce.util.bytecode import NameUse, find_imports, has_calls, inner_code
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    import inspect
-else:
-    inspect = LazyModule("inspect")
-
 
 _PROCESS_MODULES = frozenset(
     ("sys", "os", "posix", "builtins", "threading", "signal", "_thread", "multiprocessing", "gc")

@@ -8,6 +8,7 @@ whose parts all pickle while the object itself does not: the message names this 
 from __future__ import annotations
 
 import functools
+import inspect
 import re
 import types
 from collections.abc import Callable, Iterator, Mapping
@@ -18,17 +19,6 @@ from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping import script
 from map_reduce.util.bytecode import global_names
-from map_reduce.util.lazy import LazyModule
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
-
-if TYPE_CHECKING:
-    import inspect
-
-
-else:
-    inspect = LazyModule("inspect")
-
 
 STEPS_MAX = 20
 """Largest depth of the search."""
