@@ -136,7 +136,7 @@ class Channel:
         return byte
 
     def enable_compression(self, compressor: compression.FrameCompressor) -> None:
-        """Accept compressed frames from here on, and send them if that saves time."""
+        """Accept compressed frames from here on, and send them if the network is slow."""
         self._compressor = compressor
 
     def certificate(self) -> dict[str, Any] | None:

@@ -81,7 +81,7 @@ class PyroTransport:
         idle_s_max: seconds for which they are kept; less than ``limits.idle_s_max``.
         limits: times, and limits per address, of the answering side; by default those of
             ``ConnectionLimits.at`` the address that is listened on.
-        packing: whether bulk data is compressed if that saves time (``compression.py``).
+        packing: whether bulk data is compressed if the network is slow (``compression.py``).
     """
 
     def __init__(

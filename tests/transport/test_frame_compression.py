@@ -22,14 +22,11 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.transport import compression
 from map_reduce.transport.channel import BODY_BYTES_MAX, Channel
 from map_reduce.transport.compression import (
-    FASTEST_S_PER_BYTE,
     MEASURED_BYTES_MIN,
-    SKIPPED_MAX,
     UNMEASURED_BYTES_MAX,
     FrameCompressor,
     LinkSpeed,
     LinkSpeeds,
-    SenderConcurrency,
     decompress_frame,
     read_tcp_counters,
 )
@@ -51,45 +48,44 @@ def soon() -> float:
     return time.monotonic() + PATIENCE_S
 
 
-def slow_pace() -> LinkSpeed:
-    speed = LinkSpeed("somewhere", SenderConcurrency())
-    speed.record_transfer(MIB, MIB * SLOW_S_PER_BYTE, 0.0)
+def slow_link() -> LinkSpeed:
+    speed = LinkSpeed("somewhere")
+    speed.record_transfer(MIB, MIB * SLOW_S_PER_BYTE)
     return speed
 
 
-def test_nothing_is_tried_where_nothing_is_known() -> None:
-    assert not LinkSpeed("somewhere", SenderConcurrency()).should_try_compressing(4 * MIB)
+@pytest.mark.parametrize(
+    ("transfers", "is_slow"),
+    [
+        ([], False),
+        ([(MIB, 0.1)], True),
+        ([(MIB, 0.04)], False),
+        ([(MIB // 4, 1.0)], False),
+        ([(MIB, 1.0), *[(MIB, 0.0)] * 20], False),
+    ],
+    ids=["unknown", "10 MB/s", "26 MB/s", "too few bytes", "recovered"],
+)
+def test_a_network_is_slow_below_a_rate(transfers: list[tuple[int, float]], is_slow: bool) -> None:
+    speed = LinkSpeed("somewhere")
+    for size_bytes, network_s in transfers:
+        speed.record_transfer(size_bytes, network_s)
+    assert speed.is_slow() is is_slow
 
 
-@given(st.integers(1, 4 * MIB), st.floats(0, FASTEST_S_PER_BYTE * 0.99))
-def test_nothing_is_tried_in_a_fast_network(size_bytes: int, s_per_byte: float) -> None:
-    speed = LinkSpeed("somewhere", SenderConcurrency())
-    speed.record_transfer(MIB, MIB * s_per_byte, 0.0)
-    assert not speed.should_try_compressing(size_bytes)
-
-
-def test_a_step_of_the_kernels_clock_is_not_a_slow_network() -> None:
-    speed = LinkSpeed("somewhere", SenderConcurrency())
-    for network_s in [0.01, 0.0, 0.01, 0.01, 0.0]:
-        speed.record_transfer(MIB, network_s, 0.0)
-        assert not speed.should_try_compressing(4 * MIB)
-    speed = LinkSpeed("somewhere", SenderConcurrency())
-    speed.record_transfer(MIB // 4, 0.01, 0.0)
-    assert not speed.should_try_compressing(4 * MIB)
-
-
-def test_frames_that_are_sent_in_a_moment_are_not_deflated() -> None:
-    assert slow_pace().should_try_compressing(2000)
-    assert not slow_pace().should_try_compressing(500)
-
-
-@given(st.floats(0.01, 0.9), st.floats(0.0, 0.5))
-def test_it_goes_on_while_it_pays(ratio: float, cost_share: float) -> None:
-    speed = slow_pace()
-    saved_s = MIB * (1 - ratio) * SLOW_S_PER_BYTE
-    for _ in range(UNMEASURED_BYTES_MAX // MIB):
-        assert speed.should_try_compressing(MIB)
-        assert speed.packed(MIB, int(MIB * ratio), saved_s * cost_share)
+@pytest.mark.parametrize(
+    ("body", "is_deflated"),
+    [
+        (bytes(MIB), True),
+        (bytes(500), False),
+        (os.urandom(compression.PROBE_BYTES) + bytes(MIB), False),
+    ],
+    ids=["long", "short", "random at first"],
+)
+def test_only_long_frames_that_shrink_are_deflated(
+    sockets: tuple[socket.socket, socket.socket], body: bytes, is_deflated: bool
+) -> None:
+    packed = FrameCompressor(slow_link()).pack(sockets[0], b"head", memoryview(body))
+    assert (packed and zlib.decompress(packed)) == (b"head" + body if is_deflated else None)
 
 
 @pytest.mark.parametrize("size_bytes", [MIB // 4, MIB])
@@ -99,7 +95,7 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     """Such frames are too short to tell anything of the network."""
     s_per_byte, counters = SLOW_S_PER_BYTE, compression.TcpCounters(0, 0.0)
     monkeypatch.setattr(compression, "read_tcp_counters", lambda sock: counters)
-    compressor = FrameCompressor(LinkSpeed("somewhere", SenderConcurrency()))
+    compressor = FrameCompressor(LinkSpeed("somewhere"))
 
     def deflated() -> bool:
         nonlocal counters
@@ -116,88 +112,8 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     per_round = UNMEASURED_BYTES_MAX // size_bytes
     many = [deflated() for _ in range(3 * per_round)]
     assert 3 * per_round * 0.9 < sum(many) < 3 * per_round  # looked at again now and then
-    s_per_byte = FASTEST_S_PER_BYTE / 10
+    s_per_byte = SLOW_S_PER_BYTE / 500
     assert sum(deflated() for _ in range(3 * per_round)) <= per_round
-
-
-def skipped(speed: LinkSpeed) -> int:
-    count = 0
-    while not speed.should_try_compressing(MIB):
-        count += 1
-    return count
-
-
-@pytest.mark.parametrize(
-    ("packed_bytes", "cost_s"),
-    [(MIB + 100, 0.02), (MIB - 100, 0.02), (MIB // 2, 100.0)],
-    ids=["longer", "hardly shorter", "processors are busy"],
-)
-def test_deflating_that_does_not_pay_is_tried_ever_more_rarely(
-    packed_bytes: int, cost_s: float
-) -> None:
-    speed = slow_pace()
-    pauses = []
-    for _ in range(8):
-        pauses.append(skipped(speed))
-        assert not speed.packed(MIB, packed_bytes, cost_s)
-    assert pauses == [0, 2, 4, 8, 16, 32, 64, SKIPPED_MAX]
-    skipped(speed)
-    assert speed.packed(MIB, 1000, 0.001)  # the data changes, or the load
-    assert skipped(speed) == 0
-
-
-def test_a_frame_already_deflated_is_sent_if_sending_it_saves_time() -> None:
-    assert slow_pace().packed(MIB, MIB // 2, cost_s=0.5)  # saves 0.52 s, cost 0.5 + 0.17
-    assert not slow_pace().packed(MIB, MIB // 2, cost_s=1.7)
-
-
-@given(st.lists(st.tuples(st.integers(1, 4 * MIB), st.floats(0, 10)), min_size=1))
-def test_the_link_speed_lies_between_the_measurements(measured: list[tuple[int, float]]) -> None:
-    speed = LinkSpeed("somewhere", SenderConcurrency())
-    for number, (size_bytes, network_s) in enumerate(measured):
-        speed.record_transfer(size_bytes, network_s, number * 100.0)
-    speed.record_transfer(MIB, 1.0, 1e6)
-    measured.append((MIB, 1.0))
-    each = [network_s / size_bytes for size_bytes, network_s in measured]
-    assert min(each) * 0.999 <= speed.network_s(1) <= max(each) * 1.001
-
-
-def test_a_network_that_recovers_is_noticed() -> None:
-    speed = slow_pace()
-    for _ in range(20):
-        speed.record_transfer(MIB, 0.0, 0.0)
-    assert not speed.should_try_compressing(MIB)
-
-
-@pytest.mark.parametrize("connections", [1, 2, 7])
-def test_those_that_send_at_the_same_time_are_counted(connections: int) -> None:
-    sharing = SenderConcurrency()
-    assert sharing.count() == 1
-    for turn in range(100):
-        for number in range(connections):
-            sharing.record_transfer(turn + number * 1e-6, 0.9)
-    assert sharing.count() == pytest.approx(connections, rel=0.01)
-    for turn in range(200, 400):  # from now on one
-        sharing.record_transfer(float(turn), 0.9)
-    assert sharing.count() == pytest.approx(1, rel=0.05)
-
-
-@given(st.lists(st.tuples(st.floats(0, 100), st.floats(0, 100)), max_size=50))
-def test_never_less_than_one_is_counted(frames: list[tuple[float, float]]) -> None:
-    sharing = SenderConcurrency()
-    for began_s, network_s in frames:
-        sharing.record_transfer(began_s, network_s)
-    assert sharing.count() >= 1
-
-
-def test_the_speed_of_a_shared_link_is_that_of_all_its_connections() -> None:
-    """A connection of four that share 20 MB/s has 5: what it saves is not the time it waits."""
-    sharing = SenderConcurrency()
-    speed = LinkSpeed("somewhere", sharing)
-    for turn in range(100):
-        for _ in range(4):
-            speed.record_transfer(MIB, MIB / 5e6, turn * MIB / 5e6)
-    assert speed.network_s(20_000_000) == pytest.approx(1, rel=0.01)
 
 
 def test_a_host_is_one_whatever_its_connections() -> None:
