@@ -12,12 +12,11 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Any
+
 from map_reduce._version import VERSION as __version__
 
-TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
-    from typing import Any
-
     from map_reduce import maps, reducers
     from map_reduce.calls import Retry
     from map_reduce.client.handle import JobHandle

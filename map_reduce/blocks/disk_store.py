@@ -19,6 +19,7 @@ synchronised.
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -38,10 +39,9 @@ from map_reduce.messages.identifiers import (
     new_digest,
 )
 from map_reduce.util.fs import make_storage_error, sync_path
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import copy_file, remove
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
 

@@ -9,6 +9,7 @@ retried for a while, each time on the current group.
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
@@ -34,12 +35,11 @@ from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, diges
 from map_reduce.ring.placement import BlockPlacement
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import copy_file
 
 T = TypeVar("T")
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 STORE_S_MAX = 20.0
 """How long storing is retried: several times as long as it takes to declare a node dead."""

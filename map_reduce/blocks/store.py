@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -15,9 +16,8 @@ from map_reduce.messages.identifiers import (
     digest_of,
 )
 from map_reduce.messages.names import NamesByJob
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class BlockStore(Protocol):

@@ -6,13 +6,13 @@ waiting when the process ends is left to the operating system.
 
 from __future__ import annotations
 
+import logging
 import threading
 from pathlib import Path
 
 from map_reduce.util.fs import sync_path
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 DELAY_S = 1.0
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import io
+import logging
 import os
 import shutil
 import stat
@@ -36,9 +37,8 @@ from map_reduce.cache.store import (
 )
 from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 1
 MEMO_FOLDER, MEMO_FILES = "files", "memo.sqlite*"

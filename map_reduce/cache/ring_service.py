@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -28,9 +29,8 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 USES_FILE = "cache-uses.json"
 

@@ -7,6 +7,7 @@ each writer makes its own groups, and begins another if one is refused.
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import threading
@@ -30,9 +31,8 @@ from map_reduce.cache.store import (
 )
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import BlockRef, CacheEntry, names
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 GROUP_BYTES_MAX = 64 << 20
 """A group is deleted as a whole, so a large job has many."""

@@ -11,6 +11,7 @@ stages depend on its edition.
 
 from __future__ import annotations
 
+import logging
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
@@ -26,10 +27,9 @@ from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage
 from map_reduce.readers.storage.stamps import is_unchanged
 from map_reduce.util.environment import Secrets, known_secrets
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.secret_values import conceal_file, reveal
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 MANIFEST, SAMPLE = "manifest", "sample"
 

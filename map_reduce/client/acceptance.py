@@ -6,6 +6,7 @@ record's first members is gone.
 
 from __future__ import annotations
 
+import logging
 import time
 
 from map_reduce.client.cluster.job_poller import JobPoller
@@ -19,9 +20,8 @@ from map_reduce.records.quorums import may_become_quorum
 from map_reduce.records.record import Birth, Record
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 POLL_S = 0.0005
 

@@ -8,6 +8,7 @@ bounds between the ranges of its keys.
 from __future__ import annotations
 
 import itertools
+import logging
 import threading
 import time
 from functools import partial
@@ -37,9 +38,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 CHECK_S_MAX = 10.0
 """How long a submission waits at most for the check of its functions."""

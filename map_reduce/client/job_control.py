@@ -7,6 +7,7 @@ It follows the job, and decides when the job is released. It leaves the job's st
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 import time
@@ -27,7 +28,6 @@ from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.user_warnings import warn, warnings_so_far
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from map_reduce.client.history.records import Skipped
     from map_reduce.client.results.bad_records import BadRecords
 
-log = LazyLogger("map_reduce.client.handle")  # the name that users set levels for
+log = logging.getLogger("map_reduce.client.handle")  # the name that users set levels for
 
 StateName = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
 
@@ -390,5 +390,5 @@ class JobControl(StoredInput):
         progress = self._monitor.status(tally=True).progress
         if bar.is_due(self._monitor.timer.duration_s(progress)):
             bar.print_line(f"map-reduce: {self.report}")
-        elif log.shows("INFO"):
+        elif log.isEnabledFor(logging.INFO):
             log.info("job %s: %s", self.id, self.report)

@@ -8,6 +8,7 @@ once.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import threading
 import time
@@ -23,9 +24,8 @@ from map_reduce.errors import ClusterError, JobError, JobLostError, JobTimeoutEr
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
 """If no node tells the client when the job has ended, the pause between two questions is a share of

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -78,14 +79,13 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.environment import Secrets, known_secrets
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.user_name import user_name
 from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs.sampling import SampleInput
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 NONCE_BYTES = 16

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import codecs
 import io
+import logging
 import re
 import sys
 import threading
@@ -22,9 +23,8 @@ from typing import Any, TextIO
 
 from map_reduce.client.progress_bar import get_notebook_display
 from map_reduce.messages import WrittenLine
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 EXACT_LINES_MAX = 1 << 22

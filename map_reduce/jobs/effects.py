@@ -11,6 +11,7 @@ While a step waits for a result, it holds no lock except one taken with :class:`
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable
 from enum import Enum
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -20,9 +21,8 @@ from map_reduce.messages import BlockRef, DeleteStageData, Done, EndJob
 from map_reduce.messages.identifiers import Member
 from map_reduce.records.effects import RecordEffect
 from map_reduce.transport.effects import Ask, AskAll
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -18,8 +18,8 @@ from __future__ import annotations
 import importlib
 import sys
 from importlib.machinery import ModuleSpec
+from typing import TYPE_CHECKING
 
-TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from types import ModuleType
 

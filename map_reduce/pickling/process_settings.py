@@ -29,7 +29,7 @@ import types
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.ownership import is_user_module
@@ -37,8 +37,6 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.descriptors import raise_open_files_limit
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     import logging

@@ -12,6 +12,7 @@ disk has taken all of that memory, the failure looks like lost answers, and the 
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 
@@ -20,9 +21,8 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import GetReplica, ListRecords, Replica, ReplicaIs
 from map_reduce.records.paxos import Acceptor, Held, Persist, ReplicaEffect, find_recorded_address
 from map_reduce.records.store import RecordStore
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class LocalReplica:

@@ -27,6 +27,7 @@ own replica is asked without the transport.
 
 from __future__ import annotations
 
+import logging
 import math
 import random
 import threading
@@ -56,9 +57,8 @@ from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock
 from map_reduce.transport.effects import AskAll, never_enough
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -14,15 +14,15 @@ from __future__ import annotations
 
 import ipaddress
 import itertools
+import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.hostnames import SEEDS_AT_A_TIME
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 TURN_S = 3.0
 RETRY_S = 0.3

@@ -7,6 +7,7 @@ or name of a node that another node joins.
 from __future__ import annotations
 
 import itertools
+import logging
 import random
 import socket
 import time
@@ -15,9 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.resolver import Resolver, is_ip_address, is_own_address
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 NAME_S_MAX = 60.0
 """The name of a new container can take seconds to appear, and failed lookups are cached for 30

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.history.entries import entry_from_record
 from map_reduce.jobs.history.store import History
 from map_reduce.records.replica import LocalReplica
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 def record_unreported_end(history: History, own: LocalReplica, job_id: str) -> None:

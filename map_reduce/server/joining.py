@@ -6,6 +6,7 @@ ring that its data folder remembers. If there is no ring to join, it creates one
 
 from __future__ import annotations
 
+import logging
 import uuid
 from collections.abc import Callable, Sequence
 
@@ -19,9 +20,8 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.contact import contact_cluster
 from map_reduce.server.node_count import LastRing
 from map_reduce.transport.peers import Peers
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 OTHERS_ASKED_MAX = 3
 """A node that returns asks this many nodes of its last ring, each for a second."""

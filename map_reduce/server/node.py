@@ -22,6 +22,7 @@ transport waits (``jobs/master/long_poll.py``).
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import random
@@ -123,7 +124,6 @@ from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import LoadAllowance
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import LoopTask, PeriodicThread
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import find_gpus
 from map_reduce.util.machine_load import LoadMeter
 from map_reduce.util.scratch import ScratchFolder
@@ -137,7 +137,7 @@ if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.server.standalone import StandaloneRepair, StandaloneRing
     from map_reduce.server.vitals import Vitals
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 DIRECTORY_INTERVAL_S = 1.0

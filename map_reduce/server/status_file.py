@@ -15,6 +15,7 @@ and the dashboard deletes it after reading.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 import time
@@ -37,11 +38,10 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.timeouts import SHOWN_S_MAX
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.redaction import redact_arguments
 from map_reduce.util.user_folders import scripts_folder
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 VIEWER_FILE = "looked-at"
 STATUS_INTERVAL_S = 1.0

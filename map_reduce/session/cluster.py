@@ -6,6 +6,7 @@ The cluster is either elsewhere (:func:`connect`) or a ring of one node in this 
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import random
@@ -42,7 +43,6 @@ from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import ResponseTimeAllowance
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.resolver import is_ip_address
-from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.cache.store import CacheStore, ManagedStore
@@ -50,7 +50,7 @@ if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.node import Node
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from map_reduce.workers.interpreter import (
     HAS_FORK_SERVER,
@@ -21,7 +22,6 @@ from map_reduce.workers.interpreter import (
     worker_environment,
 )
 
-TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from map_reduce.server.configs import ClusterConfig, NodeConfig
     from map_reduce.server.worker_pool import NodeWorkers

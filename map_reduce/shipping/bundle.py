@@ -24,7 +24,7 @@ import threading
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.pickling import arrival, buffers, classes, markers, process_settings, rebuild
@@ -48,8 +48,6 @@ from map_reduce.shipping.process_objects import (
 )
 from map_reduce.util import environment
 from map_reduce.util.user_warnings import warn
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from map_reduce.pickling import state

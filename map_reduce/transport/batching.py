@@ -32,6 +32,7 @@ the larger batches are, so a busy peer gets fewer requests. (Databases call this
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
@@ -44,11 +45,10 @@ from map_reduce.messages import Answer, Answers, Message, No
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import DaemonThreadPool, run_logging_errors
-from map_reduce.util.lazy import LazyLogger
 
 T = TypeVar("T")
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 Item = TypeVar("Item")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import socket
 import threading
 import time
 
@@ -30,8 +31,6 @@ class _Lookup:
 
 def resolve_host(host: str) -> tuple[str, ...]:
     """The addresses of a name, in the system's order. Raises OSError. Can take long."""
-    import socket  # late: a node in a script has no network
-
     entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in entries))
 
@@ -108,8 +107,6 @@ def is_ip_address(host: str) -> bool:
 
 def is_own_address(address: str) -> bool:
     """Whether this machine can listen at the address; nothing is sent."""
-    import socket  # late: a node in a script has no network
-
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

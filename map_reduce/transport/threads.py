@@ -7,6 +7,7 @@ functions run, and an embedded node is closed by one of these.
 
 from __future__ import annotations
 
+import logging
 import queue
 import random
 import threading
@@ -14,9 +15,8 @@ import time
 from collections.abc import Callable
 
 from map_reduce.errors import MapReduceError
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 JITTER = 0.2
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-
-TYPE_CHECKING = False  # typing's own would take longer to import than all of this
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pathlib import Path

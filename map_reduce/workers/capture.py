@@ -21,9 +21,7 @@ import os
 import re
 import sys
 from pathlib import Path
-from typing import Any
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes

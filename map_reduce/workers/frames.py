@@ -9,6 +9,7 @@ Like the modules of ``messages``, this has no ``from __future__ import annotatio
 """
 
 import functools
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Generic, TypeVar
@@ -21,7 +22,6 @@ from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.work import Outcome, Rest, StartAttempt
-from map_reduce.workers.sockets import Socket
 
 T = TypeVar("T")
 
@@ -206,7 +206,7 @@ class FrameReader(Generic[T]):
         self._decoder = decoder
         self._buffer = bytearray()
 
-    def receive(self, sock: Socket) -> bool:
+    def receive(self, sock: socket.socket) -> bool:
         """Read from ``sock``, and wait only as long as it does. Returns False at its end.
 
         Raises:

@@ -11,16 +11,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import sys
 from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.util.environment import import_path, looks_secret
-from map_reduce.workers.sockets import message_pair, until_hangup
+from map_reduce.workers.process import until_hangup
 
-TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from subprocess import Popen
-    from typing import Any
 
 HAS_FORK_SERVER = sys.platform.startswith("linux")
 """On other systems, a fork of a process that has not executed another program is not reliable: on
@@ -157,7 +157,7 @@ class PrestartedInterpreter:
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             self.errors = _open_unnamed_file()
             undo.callback(os.close, self.errors)
-            self.requests, child_end = message_pair()
+            self.requests, child_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             undo.callback(self.requests.close)
             child_ends.callback(child_end.close)
             self.requests.setblocking(False)

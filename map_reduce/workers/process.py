@@ -4,14 +4,42 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
+import socket
+import time
+from collections.abc import Iterator
 from typing import Protocol
+
+_READ_BYTES = 1 << 16
 
 
 def signal_group(leader: int, number: int = signal.SIGKILL) -> None:
     """Signal the group of a process that has not been reaped."""
     with contextlib.suppress(ProcessLookupError, PermissionError):  # only zombies are left
         os.killpg(leader, number)
+
+
+def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
+    """Yield what still comes, until the other end is closed. The socket must not block.
+
+    Polling for the hangup alone would not do: under gevent, ``poll`` does not report it.
+
+    Raises:
+        TimeoutError: the other end is still open after this time.
+    """
+    deadline_s = time.monotonic() + within_s
+    poller = select.poll()
+    poller.register(sock, select.POLLIN)
+    while (left_s := deadline_s - time.monotonic()) > 0 and poller.poll(1000 * left_s):
+        try:
+            data = sock.recv(_READ_BYTES)
+        except (BlockingIOError, ConnectionResetError):  # its last messages follow a reset
+            continue
+        if not data:
+            return
+        yield data
+    raise TimeoutError
 
 
 class SpawnedProcess(Protocol):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import inspect
 import itertools
+import logging
 import os
 import sys
 import threading
@@ -32,7 +33,6 @@ from map_reduce.execution.error_text import (
 from map_reduce.execution.faults import classify
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import PACKAGE_FOLDER
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.record_clock import task_setup
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
@@ -45,7 +45,7 @@ from map_reduce.workers.frames import (
 if TYPE_CHECKING:
     import asyncio
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class Maker(Protocol):

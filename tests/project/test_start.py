@@ -30,7 +30,7 @@ OF_NO_USE = {
     *("asyncio", "concurrent", "multiprocessing", "http", "email", "ssl", "urllib.request"),
     *("hashlib", "_hashlib", "secrets", "hmac", "json", "statistics", "fractions", "sysconfig"),
     *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle"),
-    *("logging", "string", "mmap", "socket"),
+    *("mmap",),
     *(
         "map_reduce.reducers",
         "map_reduce.transport.pyro",
@@ -95,10 +95,9 @@ with ServerInterface(quiet=True, slots=1) as server:
     print(*server.startup([0], loaded, lambda name, ones: 1).result(60))
 """
 
-OF_FEW_JOBS = {"socket", "cloudpickle", "map_reduce.pickling.pickler", "logging"}
+OF_FEW_JOBS = {"cloudpickle", "map_reduce.pickling.pickler", "logging"}
 
 TOO_EARLY = {"logging", "pathlib", "tempfile", "msgspec"}
-TOO_EARLY |= {"socket"}
 
 
 def loaded_by(script: str) -> set[str]:
@@ -122,7 +121,7 @@ def test_local_files_and_a_pattern_load_no_slow_modules(tmp_path, monkeypatch) -
     monkeypatch.setenv("FOLDER", str(tmp_path))
     loaded = loaded_by(WITH_FILES)  # by the script or by its worker
     assert {"map_reduce.client.results.save", "map_reduce.execution.attempt"} <= loaded
-    slow = {"asyncio", "concurrent", "logging", "cloudpickle", "hashlib", "isal"}
+    slow = {"asyncio", "concurrent", "cloudpickle", "hashlib", "isal"}
     assert sorted(loaded & slow) == []
 
 

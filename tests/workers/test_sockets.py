@@ -1,14 +1,15 @@
 """The end of a process is noticed at its socket, and its last messages are not lost."""
 
 import select
+import socket
 import sys
 from contextlib import closing
 
 import pytest
 
-from map_reduce.workers.sockets import message_pair, stream_pair, until_hangup
+from map_reduce.workers.process import until_hangup
 
-PAIRS = [stream_pair, message_pair] if sys.platform == "linux" else [stream_pair]
+KINDS = [socket.SOCK_STREAM, *([socket.SOCK_SEQPACKET] if sys.platform == "linux" else [])]
 
 
 class PollOfGevent:
@@ -24,10 +25,10 @@ class PollOfGevent:
 
 @pytest.mark.parametrize("poll", [select.poll, PollOfGevent])
 @pytest.mark.parametrize("unread", [False, True])
-@pytest.mark.parametrize("pair", PAIRS)
-def test_last_messages_come_before_the_hangup(pair, unread, poll, monkeypatch):
+@pytest.mark.parametrize("kind", KINDS)
+def test_last_messages_come_before_the_hangup(kind, unread, poll, monkeypatch):
     monkeypatch.setattr(select, "poll", poll)
-    ours, theirs = pair()
+    ours, theirs = socket.socketpair(type=kind)
     with closing(ours):
         ours.setblocking(False)
         with closing(theirs):
@@ -42,7 +43,7 @@ def test_a_peer_that_never_stops_talking_is_given_up():
         for data in until_hangup(ours, 0.05):
             theirs.send(data)
 
-    ours, theirs = stream_pair()
+    ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
         ours.setblocking(False)
         theirs.send(b"again")

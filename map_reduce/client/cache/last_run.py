@@ -5,6 +5,7 @@ Nothing that is reused depends on this. It is an entry of the cache, under the j
 
 from __future__ import annotations
 
+import logging
 import tempfile
 from collections import defaultdict
 from pathlib import Path
@@ -17,10 +18,9 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages import derive_key
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.util.environment import known_secrets
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.secret_values import conceal, reveal
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 _NAME = "last-run"
 

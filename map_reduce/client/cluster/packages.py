@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +13,8 @@ from map_reduce.fingerprints.packages import list_distributions
 from map_reduce.messages import GetPackages, NodePackages
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 CURE = "install the same versions everywhere: map-reduce up --requirements FILE"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import json
+import logging
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -19,9 +20,8 @@ from map_reduce.client.results.publishing import (
     parse_manifest,
 )
 from map_reduce.errors import OutputError
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 _LEFTOVER = re.compile(r"part-\d{5,}(\.\w+)+|\..+\.unfinished", re.DOTALL)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import tempfile
 import threading
 import time
@@ -21,14 +22,13 @@ from map_reduce.client.results.publishing import (
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import Storage
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.redaction import redact_address
 
 if TYPE_CHECKING:
     from concurrent import futures
 
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 UPLOAD_THREADS = 8

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -17,10 +18,9 @@ from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling import dumps
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.util.environment import known_secrets
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.secret_values import conceal
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 OVERHEAD_BYTES = 500
 """About the memory of an outcome, besides its result."""

@@ -6,6 +6,7 @@ successful calls there.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -18,9 +19,8 @@ from map_reduce.execution.calls.journal import keep_reusable_rows
 from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class CallJournals:

@@ -16,6 +16,7 @@ Slow work is written as steps (``jobs/effects.py``), so the simulator of jobs ca
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -65,7 +66,6 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.restored import RestoredJobs
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class ExecutorSettings(NamedTuple):

@@ -7,6 +7,7 @@ slow it down. The simulator of jobs has its own fetcher.
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -39,14 +40,13 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalEntry, LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor.call_journals import CallJournals
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 IsWanted = Callable[[StartAttempt], bool]
 """Whether an attempt is still wanted."""

@@ -7,6 +7,7 @@ was not accepted is sent again with the next heartbeat.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
@@ -35,9 +36,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.batching import AnswerCallback
 from map_reduce.transport.effects import Ask
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
 """Ask a job's watchers about it. Returns None if no node knows the job."""

@@ -13,6 +13,7 @@ deletes what it has of a job that has ended, or that no node has known for ``UNK
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterable
@@ -29,9 +30,8 @@ from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.messages import AttemptId, AttemptsBegun, JobOver, RestoredWork, names
 from map_reduce.messages.base import json_decoder
 from map_reduce.util.fs import make_storage_error
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 UNKNOWN_S_MAX = 300.0
 """Long enough for the machines of a cluster to come up one after another."""

@@ -7,6 +7,7 @@ as in Chord. So an entry reaches all n nodes in about log n rounds.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -17,9 +18,8 @@ from map_reduce.messages import PAST_LINES_MAX, GetPastJobs, NewPastJobs, PastJo
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Ask, Procedure
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 NEWS_S, NEWS_SOON_S = 10.0, 0.5

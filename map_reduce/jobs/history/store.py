@@ -17,6 +17,7 @@ Files are not synchronised to the disk: what one node loses in a power cut, the 
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import random
 import threading
@@ -51,9 +52,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.transport.threads import try_start_thread
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 CURRENT_FILE, PREVIOUS_FILE = "jobs.jsonl", "jobs-before.jsonl"
 

@@ -6,6 +6,7 @@ that is larger than a view it walks the successor lists. Masters are notified of
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 
@@ -15,9 +16,8 @@ from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.survey import survey
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class NodeDirectory:

@@ -13,6 +13,7 @@ anything. From then on they move away from lost nodes.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -52,9 +53,8 @@ from map_reduce.records.lease import (
 from map_reduce.records.paxos import ChangeOutcome
 from map_reduce.records.record import Birth, Record
 from map_reduce.transport import Clock
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -29,6 +29,7 @@ renewed meanwhile, so a node that can reach the members can take over.
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 import time
@@ -102,9 +103,8 @@ from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.transport.effects import Sleep
 from map_reduce.util.environment import Secrets
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -656,7 +656,7 @@ class JobMaster:
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
                     self._ending = self._job_end
-        if log.shows("DEBUG"):
+        if log.isEnabledFor(logging.DEBUG):
             decisions = "; ".join(map(_describe, effects)) or "nothing"
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
         for effect in effects:

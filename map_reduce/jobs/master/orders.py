@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 
@@ -26,9 +27,8 @@ from map_reduce.messages import (
     StopAttempt,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class Orders:

@@ -6,6 +6,7 @@ Requests about a job whose master is not here go to the watcher (``watcher.py``)
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterable
 
@@ -30,9 +31,8 @@ from map_reduce.messages import (
     WatchJobs,
 )
 from map_reduce.records.lease import Lease
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 COUNTING_JOBS_MAX = 100
 """Only the latest jobs show their counters in the list, which limits the size of the reply."""

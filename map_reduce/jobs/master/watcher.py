@@ -11,6 +11,7 @@ the job everywhere. Its master cannot do this if it has died.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import OrderedDict, deque
@@ -56,9 +57,8 @@ from map_reduce.records.effects import ChangeRecord, FindSilentMembers, ReadReco
 from map_reduce.records.lease import Lease, change_payload
 from map_reduce.records.record import Birth, Record
 from map_reduce.transport.effects import Ask
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 ENDINGS_KEPT_MAX = 64

@@ -16,6 +16,7 @@ import gc
 import os
 import select
 import signal
+import socket
 import sys
 import time
 from functools import partial
@@ -40,14 +41,13 @@ from map_reduce.workers.forkserver_protocol import (
 )
 from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
 from map_reduce.workers.process import signal_group
-from map_reduce.workers.sockets import Socket, receive_descriptors
 
 FORK_PAUSE_S = 0.5
 """While memory is short, workers are started at this interval: one after another, but all before
 their pool gives them up."""
 
 
-def _send(handle: Socket, kind: bytes, *numbers: int) -> None:
+def _send(handle: socket.socket, kind: bytes, *numbers: int) -> None:
     with contextlib.suppress(OSError):  # the slot no longer listens
         handle.send(kind + b" ".join(b"%d" % number for number in numbers))
 
@@ -55,7 +55,7 @@ def _send(handle: Socket, kind: bytes, *numbers: int) -> None:
 class _ForkedChild:
     """A forked worker, until it is reaped and its slot has closed its handle."""
 
-    def __init__(self, pid: int, handle: Socket) -> None:
+    def __init__(self, pid: int, handle: socket.socket) -> None:
         self.handle = handle
         self.oom_kill: tuple[int, ...] = ()
         self._pid = pid  # 0 once it is reaped
@@ -106,7 +106,7 @@ class ForkServerLoop:
 
     def __init__(
         self,
-        requests: Socket,
+        requests: socket.socket,
         lifeline: int,
         options: LaunchOptions,
         *,
@@ -162,14 +162,14 @@ class ForkServerLoop:
 
     def _take_request(self) -> bool:
         """Fork a worker if one is requested. Returns False if the node has closed its end."""
-        message, descriptors = receive_descriptors(
+        message, descriptors, _, _ = socket.recv_fds(
             self._requests, MESSAGE_BYTES_MAX, DESCRIPTORS_PER_FORK
         )
         if message != FORK:
             return False
         if len(os.listdir("/proc/self/task")) > 1:
             _exit_unless_fork_safe()
-        handle = Socket(fileno=descriptors[0])
+        handle = socket.socket(fileno=descriptors[0])
         handle.setblocking(False)
         if not _is_silent(handle) or not self._fork(handle, *descriptors[1:]):
             handle.close()
@@ -177,7 +177,7 @@ class ForkServerLoop:
             os.close(descriptor)
         return True
 
-    def _fork(self, handle: Socket, connection: int, lifeline: int, errors: int) -> bool:
+    def _fork(self, handle: socket.socket, connection: int, lifeline: int, errors: int) -> bool:
         try:
             pid = os.fork()
         except OSError as error:
@@ -193,7 +193,7 @@ class ForkServerLoop:
         return True
 
     def _become_worker(
-        self, handle: Socket, connection: int, lifeline: int, errors: int
+        self, handle: socket.socket, connection: int, lifeline: int, errors: int
     ) -> NoReturn:
         """In the fork: close everything of the fork server, and start as a worker."""
         try:
@@ -231,7 +231,7 @@ class ForkServerLoop:
                 self._workers.discard(worker)
 
 
-def _is_silent(handle: Socket) -> bool:
+def _is_silent(handle: socket.socket) -> bool:
     """Whether neither "kill" nor the end has come before the worker exists."""
     try:
         handle.recv(MESSAGE_BYTES_MAX)
@@ -252,7 +252,8 @@ def main() -> None:
     """Start the fork server. ``workers/interpreter.py`` passes the arguments."""
     requests, lifeline = map(int, sys.argv[1:])
     die_with(lifeline)
-    sock = Socket(fileno=requests)
+    sock = socket.socket(fileno=requests)
+    sock.setblocking(True)  # as in ``run_worker``
     setup = sock.recv(OPTIONS_BYTES_MAX).decode()
     if not setup:
         return  # the node has closed its end

@@ -21,6 +21,7 @@ import gc
 import os
 import select
 import signal
+import socket
 import sys
 import threading
 import time
@@ -91,7 +92,6 @@ from map_reduce.workers.frames import (
 from map_reduce.workers.interface import entry_path, output_path, trace_file_path
 from map_reduce.workers.memory_limits import MemoryBound, lower_limit
 from map_reduce.workers.oom_guard import oom_score_of_workers
-from map_reduce.workers.sockets import Socket
 from map_reduce.workers.trace_file import TraceEntry, TraceWriter
 
 FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
@@ -115,7 +115,7 @@ _READER = worker_frame_reader()
 class NodeConnection:
     """The worker's end of the socket. User code can close it or fork with it."""
 
-    def __init__(self, sock: Socket) -> None:
+    def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
         self._number = sock.fileno()
         self._identity = file_identity(self._number)
@@ -454,7 +454,8 @@ def run_worker(connection: int, lifeline: int, options: LaunchOptions) -> NoRetu
     die_with(lifeline)
     _raise_oom_score()
     confine(options.limits)
-    sock = Socket(fileno=connection)
+    sock = socket.socket(fileno=connection)
+    sock.setblocking(True)  # gevent or a default timeout in the script makes it non-blocking
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
     worker = WorkerProcess(NodeConnection(sock), options.node, options.limits)

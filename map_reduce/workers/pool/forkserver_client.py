@@ -27,6 +27,7 @@ import contextlib
 import os
 import select
 import signal
+import socket
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -46,7 +47,6 @@ from map_reduce.workers.forkserver_protocol import (
 )
 from map_reduce.workers.interpreter import PrestartedInterpreter, inherited_state
 from map_reduce.workers.launch import LaunchSettings
-from map_reduce.workers.sockets import Socket, message_pair, send_descriptors
 
 FORK_WAIT_S = 20.0
 
@@ -138,11 +138,11 @@ class ForkServer:
         Raises:
             OSError: the fork server has ended, or has too many requests.
         """
-        handle, server_end = message_pair()
+        handle, server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with contextlib.ExitStack() as undo, contextlib.closing(server_end):
             undo.callback(handle.close)
             descriptors = [server_end.fileno(), connection, lifeline, errors]
-            send_descriptors(self._requests, FORK, descriptors)
+            socket.send_fds(self._requests, [FORK], descriptors)
             undo.pop_all()
         return ForkedProcess(self, handle)
 
@@ -174,7 +174,7 @@ def _installed_at() -> tuple[int, ...]:
 class ForkedProcess:
     """A worker process requested from a fork server (a ``SpawnedProcess``). Used by one thread."""
 
-    def __init__(self, fork_server: ForkServer, handle: Socket) -> None:
+    def __init__(self, fork_server: ForkServer, handle: socket.socket) -> None:
         self._fork_server = fork_server
         self._handle = handle
         handle.setblocking(False)

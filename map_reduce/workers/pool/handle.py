@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
+import socket
 import time
 from collections import deque
 from pathlib import Path
 
 from map_reduce.errors import ProtocolError
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove, unnamed_file
 from map_reduce.workers.capture import stdout_path
 from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
@@ -32,9 +33,9 @@ from map_reduce.workers.interface import Assignment, JobKey
 from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, ForkedProcess
 from map_reduce.workers.pool.output_reader import OutputReader
 from map_reduce.workers.pool.spawner import WorkerSpawner
-from map_reduce.workers.sockets import stream_pair, until_hangup
+from map_reduce.workers.process import until_hangup
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 SET_UP_GRACE_S = 2.0
 """A process gets this long to report by itself, with a traceback, that a set-up is overdue."""
@@ -82,7 +83,7 @@ class WorkerHandle:
         self._outgoing = bytearray()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             self._output_file = undo.enter_context(unnamed_file(spawner.launch.scratch))
-            self.socket, child_end = stream_pair()
+            self.socket, child_end = socket.socketpair()
             undo.callback(self.socket.close)
             child_ends.callback(child_end.close)
             lifeline, self._lifeline = os.pipe()

@@ -22,13 +22,13 @@ its job, is ended only if another job needs its memory or its GPUs, and can clea
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import resource
 import threading
 import time
 from collections.abc import Sequence
 
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import CgroupMemory, is_memory_tight
 from map_reduce.workers.frames import CLEAN_UP_S_MAX
 from map_reduce.workers.interface import JobKey
@@ -36,7 +36,7 @@ from map_reduce.workers.pool.handle import WorkerHandle
 from map_reduce.workers.pool.shares import WorkerShare, WorkerShares
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 ASSIGNED_PER_SLOT_MAX = 8
 """For each slot, how many processes can wait for more attempts of their jobs. The one that has

@@ -23,6 +23,7 @@ to other threads. Leaving all work to them would cost a short task more than its
 from __future__ import annotations
 
 import itertools
+import logging
 import os
 import threading
 import time
@@ -33,7 +34,6 @@ from pathlib import Path
 
 from map_reduce.errors import Refused
 from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import CgroupMemory, has_memory_for, read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
@@ -41,7 +41,7 @@ from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
 from map_reduce.workers.pool.slot import Slot
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 JOIN_WAIT_S = 10.0
 
 CHECKS_MAX = 4

@@ -17,6 +17,7 @@ While such a function runs, its own time limit holds in place of the record's.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
 import select
@@ -31,7 +32,6 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
@@ -88,7 +88,7 @@ class WakeupPipe:
         os.close(self._write_end)
 
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 START_TRIES = 3
 START_WAIT_S = 60.0

@@ -19,11 +19,11 @@ further worker of this pool gets its own interpreter.
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 import threading
 from collections.abc import Sequence
 
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import CgroupMemory, read_process_memory
 from map_reduce.workers.exit_status import describe_exit
 from map_reduce.workers.frames import Imported
@@ -34,7 +34,7 @@ from map_reduce.workers.pool.forkserver_client import ForkedProcess, ForkServer
 from map_reduce.workers.pool.interpreter_process import InterpreterProcess
 from map_reduce.workers.process import SpawnedProcess
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 PRELOADED_SERVERS_MAX = 3
 """How many fork servers with packages a node can have."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import logging
 import os
 import signal
 
@@ -14,9 +15,8 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.storage.local import OpenFile, read_tail, tail_checksum, unreadable_error
 from map_reduce.readers.storage.unpacking import detect_packing
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:

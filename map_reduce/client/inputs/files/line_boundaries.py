@@ -15,6 +15,7 @@ Reading releases the interpreter's lock, and so does compiled code that counts.
 from __future__ import annotations
 
 import itertools
+import logging
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise
@@ -26,12 +27,11 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import LineEnds, line_ends, lines_backwards
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.server.configs import processors
-from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 READ_BYTES = 1 << 18

@@ -8,18 +8,18 @@ does not notice damage inside a row.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from map_reduce.messages.identifiers import DIGEST_BYTES, digest_of
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 MEMO_BYTES_MAX = 128 << 20
 """Enough for half a million files. Beyond it, the values that were written first are dropped."""

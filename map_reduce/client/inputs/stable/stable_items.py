@@ -7,6 +7,7 @@ size. So if an item of another length changes the size of one chunk, later ends 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 
 from map_reduce.client.inputs.items.item_splits import (
@@ -19,9 +20,8 @@ from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.fingerprints import fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 CHUNKS_PER_DOUBLING = 32
 """A chunk has between 1/64 and 1/32 as many items as there are before it."""
