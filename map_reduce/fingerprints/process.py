@@ -35,6 +35,7 @@ def add_patches(walk: Walk) -> None:
     """Add what the script has changed in installed packages."""
     patches = dict(monkeypatches.changed_by_script())
     patches.update(monkeypatches.added_frame_methods(walk.words))
+    patches.pop(("socket", "setdefaulttimeout"), None)  # it changes no output
     for path in sorted(patches):
         walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
 

@@ -24,6 +24,10 @@ pickler                    of ``__main__``                      of the user's ot
 
 ``ownership.py`` says which modules are the user's own. ``legacy.py`` keeps the pickles of earlier
 versions loadable. ``arrays.py`` and ``buffers.py`` let the workers of a node share large arrays.
+``cloudpickle_internals.py`` has all uses of cloudpickle's private names.
+
+The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. A new
+case gets a clear error or an argument, not another rule. Decision 0005 says why.
 """
 
 from __future__ import annotations

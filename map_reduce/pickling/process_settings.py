@@ -2,12 +2,11 @@
 
 Copied: ``sys.argv``; folders of the import path that the node lacks, to be searched last; the
 recursion limit; the longest int that can become text; the decimal context;
-``csv.field_size_limit`` and the dialects of ``csv``; the locale; warning filters; the default
-timeout of sockets; the limit of open files; the stack size of threads; numpy's error handling and
-print options; the options of pandas and matplotlib; the settings of Django; logging levels; and
-log handlers that write to standard output or error or, on the script's machine, to a file: each
-line is appended at once, so lines of several processes do not mix. Only modules that the script
-has loaded are checked.
+``csv.field_size_limit`` and the dialects of ``csv``; the locale; warning filters; numpy's error
+handling and print options; the options of pandas and matplotlib; the settings of Django; logging
+levels; and log handlers that write to standard output or error or, on the script's machine, to a
+file: each line is appended at once, so lines of several processes do not mix. Only modules that
+the script has loaded are checked.
 
 Not copied: the state of ``random`` and of numpy's generator, even if the script has seeded
 them. All workers would draw the same numbers, so a simulation in twelve tasks would be one
@@ -24,7 +23,6 @@ import importlib
 import os
 import pickle
 import sys
-import threading
 import types
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,7 +32,6 @@ from typing import TYPE_CHECKING, Any
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.descriptors import raise_open_files_limit
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
@@ -47,7 +44,6 @@ OWN_FRAMES = 100
 
 _RECURSION_LIMIT = 1000
 _CSV_FIELD_MAX = 131072
-_OPEN_FILES = 4096
 _USUAL_WARNINGS = (
     ("default", "", "builtins", "DeprecationWarning", "__main__", 0),
     ("ignore", "", "builtins", "DeprecationWarning", "", 0),
@@ -380,36 +376,6 @@ def _set_up_django(
         django.setup()
 
 
-def _get_timeout() -> float | None:
-    socket = sys.modules.get("socket")
-    return None if socket is None else socket.getdefaulttimeout()
-
-
-def _set_timeout(seconds: float | None) -> None:
-    import socket
-
-    socket.setdefaulttimeout(seconds)
-
-
-def _get_open_files() -> int:
-    """Return how many files this process can have open; 0 if that is not more than usual."""
-    resource = sys.modules.get("resource")
-    limit = 0 if resource is None else resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return limit if limit > _OPEN_FILES else 0
-
-
-def _get_stack() -> int:
-    """Return the stack size of new threads. Without an argument, the function would reset it."""
-    size = threading.stack_size()
-    if size:
-        threading.stack_size(size)
-    return size
-
-
-def _set_stack(size: int) -> None:
-    threading.stack_size(size)
-
-
 def _get_warnings() -> tuple[tuple[Any, ...], ...]:
     return tuple(
         (
@@ -454,9 +420,6 @@ _SETTINGS: Mapping[str, Setting] = {
     "numpy": ("numpy", _get_numpy, None, _set_numpy),
     "pandas": ("pandas", _get_pandas, {}, _set_pandas),
     "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
-    "timeout": ("socket", _get_timeout, None, _set_timeout),
-    "files": ("resource", _get_open_files, 0, raise_open_files_limit),
-    "stack": ("threading", _get_stack, 0, _set_stack),
     "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, _set_warnings),
 }
 """Each setting's module, and how to read it, its usual value, and how to set it."""

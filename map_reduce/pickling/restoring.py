@@ -32,6 +32,7 @@ from map_reduce.pickling import (
 )
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.lazy_imports import LAZY_IMPORT
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode, PieceReference
@@ -84,6 +85,11 @@ class Restorer:
                 continue
             (number,) = part
             node = self._nodes[number]
+            if type(current) is LAZY_IMPORT and node.form != state.NAMED:
+                try:
+                    current = current.resolve()
+                except ImportError:  # the script has put something else in its place
+                    continue
             if number in self._paired or number in self._objects or not self._fits(node, current):
                 continue
             self._paired[number] = current

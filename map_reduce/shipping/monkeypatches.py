@@ -73,9 +73,7 @@ _INTERPRETER_ATTRIBUTES = frozenset(
     )
 )
 
-_SETTINGS_MODULES = frozenset(
-    ("locale", "decimal", "numpy", "pandas", "socket", "warnings", "random", "csv")
-)
+_SETTINGS_MODULES = frozenset(("locale", "decimal", "numpy", "pandas", "warnings", "random", "csv"))
 """Modules whose settings ``pickling/process_settings.py`` copies."""
 
 _MUTATING_METHODS = frozenset(

@@ -3,7 +3,7 @@ does it set?
 
 Instructions change with each version of Python, so no other module reads them. This one leaves the
 decoding to :mod:`dis`, and uses the values that ``dis`` reports. Raw bytes only tell it quickly
-that an operation is absent. ``tests/util/test_bytecode.py`` runs on every version.
+that an operation is absent.
 
 A function reads one code object, unless it says that it includes the code that is defined in it.
 """

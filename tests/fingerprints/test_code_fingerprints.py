@@ -196,6 +196,27 @@ def test_a_patch_of_an_installed_package_counts(run, monkeypatch):
     assert first.digest == again.digest != edited.digest
 
 
+def test_the_timeout_of_sockets_does_not_count(run):
+    script = "import socket\nif __name__ == '': socket.setdefaulttimeout(5)\nf = len"
+    assert run(script).digest == run("f = len").digest
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="Python has no lazy imports")
+@pytest.mark.parametrize(
+    ("statement", "use"),
+    [
+        ("import rules", "rules.name(x)"),
+        ("from rules import name", "name(x)"),
+        ("from rules import name", "eval(x)"),
+    ],
+)
+def test_a_lazy_import_counts_as_any_other(run, statement, use):
+    script = f"{statement}\ndef f(x): return {use}"
+    first, again, edited = variants(run, f"lazy {script}", RULES)
+    assert first.digest == again.digest != edited.digest
+    assert first.digest == variants(run, script, RULES)[0].digest
+
+
 def test_the_decimal_context_counts(run):
     import decimal
 

@@ -12,6 +12,7 @@ import re
 from pathlib import Path
 
 import pytest
+from cloudpickle import cloudpickle
 
 from map_reduce import errors
 from map_reduce.cli import logs
@@ -76,6 +77,10 @@ IMPURE = {
 """What pure modules must not import: clocks, randomness, threads, sockets, files."""
 
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
+
+RAW_BYTECODE = {"co_code", "_co_code_adaptive", "co_exceptiontable"}
+
+CLOUDPICKLE_NAMES = {name for name in vars(cloudpickle) if re.match("_[A-Za-z]+_", name)}
 
 USERS_SEE = {
     *(
@@ -201,6 +206,26 @@ def test_pyro4_is_known_to_the_transport_alone():
         if name.split(".")[0] in ("Pyro4", "serpent")
     }
     assert users <= {"transport"}
+
+
+def test_one_module_reads_bytecode():
+    readers = {
+        name_of(path)
+        for path in MODULES
+        if {"dis", "opcode", "_opcode"} & set(all_imports(path))
+        or any(getattr(node, "attr", "") in RAW_BYTECODE for node in nodes_of(path))
+    }
+    assert readers == {"util/bytecode.py"}
+
+
+def test_one_module_has_the_private_names_of_cloudpickle():
+    users = {
+        name_of(path)
+        for path in MODULES
+        if any(name.split(".")[0] == "cloudpickle" for name in all_imports(path))
+        or any(getattr(node, "attr", "") in CLOUDPICKLE_NAMES for node in nodes_of(path))
+    }
+    assert users == {"pickling/cloudpickle_internals.py"}
 
 
 def test_no_modules_import_each_other():

@@ -15,7 +15,6 @@ import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
-import lz4.frame
 import pytest
 from reader_helpers import line_records
 
@@ -33,12 +32,17 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
+
+def compress_with_lz4(data: bytes) -> bytes:
+    return pytest.importorskip("lz4.frame").compress(data, content_checksum=True)
+
+
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": gzip.compress,
     "bz2": bz2.compress,
     "xz": lzma.compress,
     "lzma": lambda data: lzma.compress(data, lzma.FORMAT_ALONE),
-    "lz4": lambda data: lz4.frame.compress(data, content_checksum=True),
+    "lz4": compress_with_lz4,
     "zstd": lambda data: zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: 1}),
 }
 
@@ -251,15 +255,15 @@ def values_of(path: Path, processes: int = 4) -> list[list[tuple[int, object]]]:
         gzip.compress(TEXT[:9999]) + gzip.compress(TEXT[9999:]),
         gzip.compress(gzip.compress(TEXT, 1), 1),
         zstd.compress(TEXT[:9999]) + zstd.compress(TEXT[9999:]),
-        lz4.frame.compress(TEXT),
+        compress_with_lz4,
     ],
     ids=["one", "carriage returns", "marked", "two members", "twice", "zstd", "lz4"],
 )
 def test_a_large_packed_file_is_read_by_several(
-    small_parts: None, tmp_path: Path, packed: bytes
+    small_parts: None, tmp_path: Path, packed: bytes | Callable[[bytes], bytes]
 ) -> None:
     path = tmp_path / "a"
-    path.write_bytes(packed)
+    path.write_bytes(packed(TEXT) if callable(packed) else packed)
     parts = values_of(path)
     assert len(parts) == 4
     assert [pair for part in parts for pair in part] == list(enumerate(LINES))

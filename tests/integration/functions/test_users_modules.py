@@ -38,6 +38,8 @@ def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 def test_the_answer_is_that_of_a_loop(name, tmp_path, local_cluster):
     if "SQLAlchemy" in name:
         pytest.importorskip("sqlalchemy")
+    if name == "lazy imports" and sys.version_info < (3, 15):
+        pytest.skip("Python has no lazy imports")
     files = PROJECTS[name]
     write(tmp_path, files | {"job.py": files["job.py"] + END})
     done = run(tmp_path, "job.py", str(local_cluster.nodes[0].address))

@@ -285,7 +285,7 @@ logging.getLogger("x").setLevel(7)
     },
     "settings of the process that the script sets": {
         "job.py": """
-import config, decimal, logging, threading, warnings, sys
+import config, decimal, logging, socket, warnings, sys
 decimal.getcontext().prec = 9
 decimal.getcontext().rounding = decimal.ROUND_UP
 logging.getLogger("x").setLevel(9)
@@ -301,11 +301,7 @@ def seen():
     return logger.filter(record) and record.msg, len(logger.handlers)
 warnings.simplefilter("error")
 sys.argv.append("--verbose")
-threading.stack_size(1 << 20)
-def stack():
-    size = threading.stack_size()
-    threading.stack_size(size)
-    return size
+socket.setdefaulttimeout(50)
 items = [7]
 def map(i, x):
     try:
@@ -314,7 +310,7 @@ def map(i, x):
     except UserWarning:
         warned = "error"
     return [("prec", str(decimal.Decimal(1) / x)), ("log", logging.getLogger("x").level),
-            ("warned", warned), ("argv", sys.argv[-1]), ("stack", stack()),
+            ("warned", warned), ("argv", sys.argv[-1]), ("timeout", socket.getdefaulttimeout()),
             ("logged", seen())]
 """
         + FIRST,
@@ -888,6 +884,38 @@ def map(i, x):
         "edited.py": "def more(x):\n    return x + 1\ndef unused():\n    return 5\n",
         "uses_edited.py": "from edited import more, unused\n"
         "def most(x):\n    return more(x) * unused()\n",
+    },
+    "lazy imports": {
+        "job.py": """
+lazy import colorsys, helper, not_installed, unread
+lazy import xml.dom.minidom
+lazy import parts.inner
+lazy from fractions import Fraction
+lazy from tables import RATES
+helper.use()
+helper.TABLE["a"] = 5
+helper.heavy = [6]
+items = [1]
+def map(i, x):
+    text = xml.dom.minidom.parseString("<a/>").firstChild.tagName
+    return [("installed", (colorsys.ONE_THIRD, Fraction(x, 3), text)), ("helper", helper.use()),
+            ("later", helper.later()), ("own", (RATES, unread.VALUE, parts.inner.VALUE))]
+"""
+        + FIRST,
+        "helper.py": """
+lazy import heavy, not_installed, only_later, tables
+lazy from tables import TABLE, connection
+def use():
+    return TABLE is tables.TABLE, dict(TABLE), connection.execute("select 1").fetchall()
+def later():
+    return only_later.VALUE, heavy
+""",
+        "tables.py": "import sqlite3\nTABLE, RATES = {}, [2]\n"
+        "connection = sqlite3.connect(':memory:', check_same_thread=False)\n",
+        "unread.py": "VALUE = 3\n",
+        "only_later.py": "VALUE = 4\n",
+        "parts/__init__.py": "",
+        "parts/inner.py": "VALUE = 7\n",
     },
     "files beside the modules": {
         "job.py": """
