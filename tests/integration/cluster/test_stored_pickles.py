@@ -5,18 +5,11 @@ from __future__ import annotations
 import gzip
 import os
 import shutil
-import signal
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import openpyxl
 import pytest
-
-ROOT = Path(__file__).resolve().parents[3]
-FIRST, SECOND, THIRD = "0e30224", "c681d26c", "f7770f3d"
+from releases import FIRST, SECOND, THIRD, Versions
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -179,60 +172,6 @@ with ServerInterface("embedded", quiet=True) as server:
         assert sorted(dict(calls.reduce_by_key(reducers.sum).collect())) == cities
         print(cities, any("README" in str(each.message) for each in seen))
 """
-
-
-class Versions:
-    """Runs Python with the code of a commit, or with this code, in one folder of a user."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.home = folder / "home"
-        self.home.mkdir()
-
-    def start(self, commit: str | None, *arguments: str) -> subprocess.Popen[str]:
-        code = ROOT if commit is None else self._checked_out(commit)
-        return subprocess.Popen(
-            [sys.executable, *arguments],
-            cwd=self.home,
-            env={**os.environ, "PYTHONPATH": str(code), "XDG_STATE_HOME": f"{self.folder}/state"},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-
-    def run(self, commit: str | None, *arguments: str, status: int = 0) -> str:
-        """Return what a program prints: its standard error too if it is expected to fail."""
-        process = self.start(commit, *arguments)
-        output, errors = process.communicate(timeout=100)
-        assert process.returncode == status, output + errors
-        return output + errors if status else output
-
-    def script(self, commit: str | None, text: str, *arguments: str) -> str:
-        (self.home / "script.py").write_text(text)
-        return self.run(commit, "script.py", *arguments).strip()
-
-    @contextmanager
-    def node(self, commit: str | None) -> Iterator[str]:
-        """Run a node on the one data folder, and yield its address."""
-        options = "--port", "0", "--data-folder", str(self.folder / "data")
-        process = self.start(commit, "-m", "map_reduce", "node", *options)
-        assert process.stdout is not None
-        try:
-            yield process.stdout.readline().split()[1]
-        finally:
-            process.send_signal(signal.SIGTERM)
-            process.communicate(timeout=60)
-
-    def _checked_out(self, commit: str) -> Path:
-        code = self.folder / commit
-        if not code.exists():
-            command = ["git", "archive", commit, "map_reduce"]
-            archive = subprocess.run(command, cwd=ROOT, capture_output=True)
-            if archive.returncode:
-                pytest.skip(f"this clone has no commit {commit}")
-            code.mkdir()
-            subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
-        return code
 
 
 @pytest.fixture

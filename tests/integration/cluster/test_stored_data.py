@@ -1,0 +1,363 @@
+"""The cache, the data folder and the history of a release serve this code.
+
+The release's own code writes them. If a test here fails, users would lose paid results or jobs in
+an upgrade: see ``pickling/legacy.py`` and ``docs/design/cache.md``, and do not change the test.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from releases import THIRD, Versions
+
+RELEASES = [THIRD]
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+FILES = {
+    "sales.csv": "city,amount\nRome,10\nOslo,7\nRome,5\n",
+    "cities.csv": "city,country\nRome,Italy\nOslo,Norway\n",
+    "posts.jsonl": '{"user": {"id": 1}, "likes": 2}\n{"user": {"id": 1}, "likes": 3}\n',
+    "visits.log": "/home 200 5\n/shop 404 1\n/home 200 7\n",
+    "numbers.txt": "1\ntwo\n3\n",
+    "helper.py": """
+import dataclasses, json, re
+
+SPACE = re.compile(" +")
+
+@dataclasses.dataclass(frozen=True)
+class Visit:
+    page: str
+    size: int
+
+def parse(line):
+    page, _, size = SPACE.split(line)
+    return Visit(page, json.loads(size))
+""",
+}
+
+CACHED_RUNS = '''
+import contextlib, functools, io, json, os, shlex, warnings
+import helper
+from map_reduce import Cache, Csv, JsonLines, Options, Retry, ServerInterface
+from map_reduce import counter, maps, origin, per_worker, reducers
+from map_reduce.cli import main
+
+LOG = os.path.abspath("calls.log")
+CACHE, PAID = Options(cache=True), Options(cache=Cache(version="1"))
+seen = counter("seen")
+
+def called(value):
+    with open(LOG, "a") as log:
+        print(ascii(value), file=log)
+    return value
+
+@per_worker
+def model():
+    return called({"/home": 1})
+
+def visits(number, line):
+    visit = helper.parse(called(line))
+    seen.add()
+    yield visit.page, visit
+
+def sizes(number, line):
+    return [(called(line).split()[0], int(line.split()[2]))]
+
+def scores(number, line):
+    return [(origin().number, model().get(line.split()[0]))]
+
+def parse(number, line):
+    return [("sum", int(called(line)))]
+
+def add(key, values):
+    return sum(values)
+
+def ask(text, suffix=""):
+    return called(text).upper() + suffix
+
+async def ask_later(text):
+    return len(called(text))
+
+def job(data, map, reduce, options=CACHE, **arguments):
+    handle = server.startup(data, map, reduce, options=options, **arguments)
+    results = sorted(handle.result().items())
+    return results, dict(handle.counters), [bad.record for bad in handle.bad_records()]
+
+def shell(arguments):
+    with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO())) as output:
+        assert main(["run", *shlex.split(arguments)]) == 0
+        output.seek(0)
+        return sorted(output.read().splitlines())
+
+def jobs():
+    log, sales = "visits.log", Csv("sales.csv")
+    yield "classes", job(log, visits, reducers.collect)
+    yield "added up", job(log, sizes, reducers.sum)
+    yield "combiner", job(log, sizes, add, combine=add)
+    yield "sorted", job(log, sizes, add, sort=True)
+    yield "model", job(log, scores, reducers.first)
+    yield "items", job([helper.Visit("a", 1)], lambda _, v: [(v.page, called(v).size)], add)
+    yield "version", job(log, sizes, reducers.top(1), PAID)
+    declared = Cache(files=["cities.csv"], values={"model": 2})
+    yield "declared", job(log, sizes, reducers.mean, Options(cache=declared))
+    yield "bad records", job("numbers.txt", parse, add, Options(cache=True, on_bad_record="skip"))
+    yield "calls", job(log, sizes, add, Options(cache=True, concurrency=2, retry=2))
+    yield "words", job(log, maps.words, reducers.count)
+    yield "groups", job(log, maps.groups(r"(\\w+) (200)"), reducers.count_distinct)
+    several = {"mean": reducers.mean, "median": reducers.median, "spread": reducers.stdev}
+    yield "fields", job(sales, maps.fields("city", number="amount"), several)
+    yield "nested", job(JsonLines("posts.jsonl"), maps.fields("user.id"), reducers.count, PAID)
+
+def pipelines(options):
+    sales = server.read(Csv("sales.csv"), options=options)
+    lines = server.read("visits.log", options=options)
+    cities = server.read(Csv("cities.csv")).map(called)
+    yield "steps", (
+        sales.filter(lambda sale: called(sale)["amount"])
+        .join(cities, on="city")
+        .map_batches(lambda pairs: [(c["country"], int(s["amount"])) for s, c in called(pairs)])
+        .group_by(0)
+        .flat_map(lambda group: called([*group[1]]))
+        .distinct(called)
+        .sort(called, reverse=True)
+        .collect()
+    )
+    outer = sales.map(called).join(cities, on="city", how="outer").count_by("country")
+    yield "outer join", sorted(outer.collect())
+    totals = sales.map(maps.fields("city", number="amount")).reduce_by_key(reducers.sum)
+    yield "ready-made", totals.top(1, 1)
+    asked = lines.map(ask, retry=Retry(2)).map(functools.partial(ask, suffix="!"), rate="100/s")
+    yield "calls", asked.map(ask_later).collect()
+    [part] = lines.map(helper.parse).map(called).save(f"saved{os.getpid()}{id(options)}", "csv")
+    yield "saved", part.read_text()
+
+def one_liners():
+    yield "fields", shell("visits.log --map 'fields(1, number=3)' --reduce sum --cache")
+    yield "where", shell("visits.log --where 'f[2] < 400' --key 1 --reduce count --cache")
+    several = "--key city --value amount --reduce count,mean --cache"
+    yield "columns", shell(f"sales.csv {several}")
+    yield "rows", shell("""sales.csv --where 'row["amount"] > 6' --csv --cache-version 1""")
+    yield "lambda", shell("visits.log --map 'lambda n, line: [(n, 1)]' --reduce sum --cache")
+
+def report(kind, cases):
+    """Print the result of each case, and the calls and the entries that it has made."""
+    entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
+    def list_entries():
+        return {os.path.join(at, name) for at, _, names in os.walk(entries) for name in names
+                if "/keys/" in at}
+    open(LOG, "w").close()
+    before = list_entries()
+    for name, result in cases:
+        with open(LOG, "r+") as log:
+            calls = len(log.readlines())
+            log.truncate(0)
+        new, before = len(list_entries() - before), list_entries()
+        print(json.dumps([f"{kind}: {name}", repr(result), calls, new]))
+
+warnings.simplefilter("ignore")
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    report("job", jobs())
+    report("pipeline", pipelines(CACHE))
+    report("pipeline with a version", pipelines(PAID))
+report("shell", one_liners())
+'''
+
+START_JOBS = """
+import json, os, subprocess, sys, time
+import helper
+from map_reduce import Csv, Options, ServerInterface, maps, reducers
+
+HOME = os.getcwd()
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.02)
+
+def gate(value, name="others"):
+    open(f"{HOME}/at the gate: {name}", "w").close()
+    wait_until(lambda: os.path.exists(f"{HOME}/open"))
+    return value
+
+def noted(value):
+    with open(f"{HOME}/calls.log", "a") as log:
+        print(value, file=log)
+    return value
+
+def ask(number, line):
+    return [(line, len(gate(line, "calls")))]
+
+def revenue(last_step, options=None):
+    return (
+        server.read(Csv("sales.csv"), options=options)
+        .map(noted)
+        .join(server.read(Csv("cities.csv")), on="city", how="outer")
+        .map(lambda pair: (pair[1]["country"], int(pair[0]["amount"])))
+        .group_by(0)
+        .flat_map(lambda group: group[1])
+        .distinct()
+        .map_batches(last_step)
+        .reduce_by_key({"sales": reducers.count, "total": reducers.sum})
+        .sort(0)
+    )
+
+server = ServerInterface(sys.argv[1], quiet=True)
+jobs = {"finished": revenue(list).start()}
+jobs["finished"].wait()
+
+# These two take both slots. So the jobs after them are stored, but cannot end.
+one_worker = Options(workers_per_node=1)
+jobs["interrupted"] = revenue(lambda pairs: gate(pairs, "pipeline"), one_worker).start()
+wait_until(lambda: os.path.exists("at the gate: pipeline"))
+calls = Options(concurrency=2, retry=2, workers_per_node=1)
+jobs["calls"] = server.startup("numbers.txt", ask, reducers.sum, options=calls)
+wait_until(lambda: os.path.exists("at the gate: calls"))
+
+lines = server.read("visits.log")
+visits = lines.map(gate, retry=2).map(helper.parse).concat(lines.map(helper.parse).sample(1.0))
+jobs["saving pipeline"] = visits.filter(lambda visit: visit.size > 1).start(save_as="csv")
+jobs["saving job"] = server.startup(
+    Csv("sales.csv"), maps.fields("city", number="amount"),
+    lambda city, amounts: gate({"total": sum(amounts)}), sort=True, save_as="csv",
+)
+numbers = server.read("numbers.txt", options=Options(on_bad_record="skip", cache=True))
+jobs["bad records"] = numbers.map(gate).map(int).start()
+jobs["failing"] = server.read("numbers.txt").map(gate).map(int).start()
+ids = {name: job.id for name, job in jobs.items()}
+
+one_liner = "--where", 'row["amount"] > 6', "--key", "city", "--value", "amount"
+command = "run", "sales.csv", *one_liner, "--reduce", "count,sum", "--address", sys.argv[1]
+with subprocess.Popen([sys.executable, "-m", "map_reduce", *command]) as shell:
+    wait_until(lambda: len(server.jobs()) > len(ids))
+    shell.kill()
+[ids["shell"]] = {job.id for job in server.jobs()} - {*ids.values()}
+assert [job.id for job in server.jobs() if job.phase in ("done", "failed")] == [ids["finished"]]
+print(json.dumps(ids), flush=True)
+os._exit(0)  # without releasing the jobs
+"""
+
+END_JOBS = """
+import json, sys, warnings
+from map_reduce import ServerInterface
+
+warnings.simplefilter("ignore")
+server = ServerInterface(sys.argv[1], quiet=True)
+for name, job_id in json.loads(sys.argv[2]).items():
+    job = server.attach(job_id)
+    try:
+        if name.startswith("saving"):
+            result = [part.read_text().split() for part in job.save(name, "csv")]
+        else:
+            result = job.result(60)
+    except ValueError as error:
+        result = str(error).splitlines()[0]
+    if name == "bad records":
+        result = result, [bad.record for bad in job.bad_records()]
+    if name in ("calls", "shell"):
+        result = sorted(result.items() if name == "calls" else result)
+    print(f"{name}: {result}")
+"""
+
+FAIL_JOBS = """
+import contextlib
+from map_reduce import Options, ServerInterface, reducers
+
+class Refusal(Exception):
+    pass
+
+def check(text):
+    if not text.isdigit():
+        raise Refusal(f"no number: {text}")
+    return text
+
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    def parse(number, line):
+        return [(check(line), 1)]
+
+    numbers = server.read("numbers.txt")
+    for job in (
+        server.startup("numbers.txt", parse, reducers.sum),
+        server.startup("numbers.txt", parse, reducers.sum, options=Options(concurrency=2)),
+        numbers.count_by().map(lambda pair: check(pair[0])).sort().start(),
+    ):
+        with contextlib.suppress(Refusal):
+            job.result()
+        print(job.id)
+"""
+
+SHOW_JOBS = """
+import sys
+from map_reduce.cli import main
+
+assert main(["jobs", "--scripts"]) == 0
+for job in sys.argv[1:]:
+    print("=====", flush=True)
+    main(["show", job])
+"""
+
+
+@pytest.fixture(scope="module")
+def checkouts(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("releases")
+
+
+@pytest.fixture
+def versions(tmp_path: Path, checkouts: Path) -> Versions:
+    versions = Versions(tmp_path, checkouts)
+    for name, text in FILES.items():
+        (versions.home / name).write_text(text)
+    return versions
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) -> None:
+    then, now = (
+        [*map(json.loads, versions.script(commit, CACHED_RUNS).splitlines())]
+        for commit in (release, None)
+    )
+    assert [name for name, _, _, entries in then if not entries] == []
+    assert sum(calls for _, _, calls, _ in then) > 50
+    assert [case[:2] for case in now] == [case[:2] for case in then]
+    assert [name for name, _, calls, _ in now if calls] == []
+    # Ready-made functions show their work by new entries. Stages of calls add some in each run.
+    assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str) -> None:
+    with versions.node(release, "--slots", "2") as address:
+        jobs = versions.script(release, START_JOBS, address)
+    (versions.home / "calls.log").write_text("")
+    (versions.home / "open").touch()
+    # Waiting tasks read their files on the node that has this address.
+    with versions.node(None, "--slots", "2", port=address.rpartition(":")[2]) as address:
+        results = versions.script(None, END_JOBS, address, jobs)
+    revenue = "[('Italy', {'sales': 2, 'total': 15}), ('Norway', {'sales': 1, 'total': 7})]"
+    assert results.splitlines() == [
+        f"finished: {revenue}",
+        f"interrupted: {revenue}",
+        "calls: [('1', 1), ('3', 1), ('two', 3)]",
+        f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
+        "saving job: [['key,total', 'Oslo,7', 'Rome,15']]",
+        "bad records: ([1, 3], ['two'])",
+        "failing: ValueError: invalid literal for int() with base 10: 'two'",
+        "shell: [('Oslo', {'count': 1, 'sum': 7}), ('Rome', {'count': 1, 'sum': 10})]",
+    ]
+    assert (versions.home / "calls.log").read_text() == "", "a finished stage ran again"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_failed_jobs_of_the_history_are_shown_and_replayed(
+    versions: Versions, release: str
+) -> None:
+    failed = versions.script(release, FAIL_JOBS).split()
+    listed, *shown = versions.script(None, SHOW_JOBS, *failed).split("=====")
+    assert len(failed) == 3
+    for job, record in zip(failed, shown, strict=True):
+        assert job[:8] in listed
+        assert "no number: two" in record
+        replayed = versions.run(None, "-m", "map_reduce", "replay", job, status=1)
+        assert "in check" in replayed
+        assert "Refusal: no number: two" in replayed
