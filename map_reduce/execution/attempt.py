@@ -33,8 +33,8 @@ from msgspec.structs import replace
 from map_reduce.counters import counting, providing_origins
 from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
 from map_reduce.execution.bad_record_file import BadRecordFile
-from map_reduce.execution.bad_records import BadRecordFilter
-from map_reduce.execution.batches import Batch, read_batches, record_origin
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.doubts import DoubtfulRecords, UnconfirmedRecords
 from map_reduce.execution.error_text import format_attempt, memory_advice
 from map_reduce.execution.failures import (
@@ -48,7 +48,6 @@ from map_reduce.execution.faults import Fault
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
-from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.map.task import MappedSplit, MapPhase
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.reduce.output_writer import ResultWriter, create_result_writer
@@ -88,6 +87,7 @@ from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
 
 if TYPE_CHECKING:
+    from map_reduce.execution.bad_records import BadRecordFilter
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
     from map_reduce.execution.calls import attempt as call_attempt
@@ -300,6 +300,8 @@ class _Attempt:
 
     def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:
         """Start over, and leave out what cannot be processed."""
+        from map_reduce.execution.bad_records import BadRecordFilter
+
         self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
         self._bad_file.restart_piece()
@@ -333,6 +335,8 @@ class _Attempt:
         if isinstance(work, WholeWork):
             return self._map_and_reduce(work)
         if isinstance(work, SampleWork):
+            from map_reduce.execution.map.sort_sample import sample_bounds
+
             paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)
             inputs = [*map(read_batches, work.splits, paths)]
             return sample_bounds(

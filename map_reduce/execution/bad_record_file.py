@@ -18,7 +18,6 @@ from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalEntry
 from map_reduce.messages.tally import BadRecord, Suspect
-from map_reduce.readers.lines import Undecodable
 
 if TYPE_CHECKING:
     from map_reduce.pickling import skipped_records
@@ -123,6 +122,7 @@ def _describe(
     phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason
 ) -> skipped_records.SkippedRecord:
     from map_reduce.pickling import skipped_records
+    from map_reduce.readers.lines import Undecodable
 
     source, step, error = given.value, phase, bad.error
     error_type = InputUnreadableError.__name__

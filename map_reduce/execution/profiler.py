@@ -32,7 +32,7 @@ def _in_package(*names: str) -> tuple[str, ...]:
 
 
 _WORKER_FILES = _in_package("execution/", "workers/", "readers/")
-_READER_FILES = _in_package("readers/", "execution/batches.py")
+_READER_FILES = _in_package("readers/", "execution/batch_reader.py", "execution/text_batches.py")
 _AWAITING_CALLS_FILES = _in_package("execution/calls/reorder_buffer.py")
 _HELPER_FILES = _in_package("messages/", "pickling/", "util/", "writers")
 _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")

@@ -7,11 +7,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from map_reduce.execution.batches import read_text_chunks
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.splits import BlockText, FileText, FileTexts
 from map_reduce.messages.work import MapWork, ReduceWork, StartAttempt, WholeWork
-from map_reduce.readers.split_reader import files_in_split
 from map_reduce.util.running_task import RunningTask
 
 SPLITS_MAX = 1 << 24
@@ -50,11 +48,15 @@ class TaskView(RunningTask):
     def _parts(self) -> dict[str, FileText | BlockText]:
         split = self._split
         if isinstance(split, FileText | FileTexts):
+            from map_reduce.readers.split_reader import files_in_split
+
             return {part.path: part for part in files_in_split(split)}
         return {split.path: split} if isinstance(split, BlockText) else {}
 
     def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
         """Measure the lines that the task has left to the one from which it took its records."""
+        from map_reduce.execution.text_batches import read_text_chunks
+
         skipped, lines = 0, line - part.first_line
         plain = replace(part, format=replace(part.format, errors="strict"))  # nothing is decoded
         for chunk in read_text_chunks(plain, self._block):

@@ -50,7 +50,6 @@ from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
 from map_reduce.jobs.executor.work_totals import WorkCounter
-from map_reduce.jobs.history.gossip import HistoryGossip
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.directory import NodeDirectory
@@ -108,7 +107,6 @@ from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import block_handlers, record_handlers
 from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobHandlers, RequestTable
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
-from map_reduce.server.shared_files import sees_file
 from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
 from map_reduce.server.stores import (
     open_blocks,
@@ -498,6 +496,8 @@ class Node:
             )
         )
         if self.history.jobs_max:
+            from map_reduce.jobs.history.gossip import HistoryGossip
+
             gossip = HistoryGossip(self.history, self.peers, lambda: self._directory.nodes)
             task = gossip.step, lambda: gossip.pause_s
             loops.append(PeriodicThread("map-reduce-history", task, on_late_wakeup=late))
@@ -598,6 +598,8 @@ class Node:
         }
 
     def _sees_files(self, files: Sequence[FileStamp]) -> bool:
+        from map_reduce.server.shared_files import sees_file
+
         return (
             all(map(sees_file, files))
             if self._remote_workers is None

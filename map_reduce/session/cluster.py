@@ -36,13 +36,11 @@ from map_reduce.records.service import Records
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.survey import survey
 from map_reduce.server.configs import ClusterConfig
-from map_reduce.server.contact import contact_cluster
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.transport import Posted, Transport
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import ResponseTimeAllowance
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.resolver import is_ip_address
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.cache.store import CacheStore, ManagedStore
@@ -481,6 +479,8 @@ def connect(
     timeout_s = defaults.request_timeout_s
     peers = Peers(transport, timeout_s=timeout_s, deadlines=ResponseTimeAllowance(timeout_s))
     try:
+        from map_reduce.server.contact import contact_cluster
+
         address, reply = contact_cluster(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
         if error.untrusted:  # the message has the cure, which is not to start the node
@@ -502,6 +502,8 @@ def connect(
 def _canonical_address(peers: Peers, address: Address) -> Address:
     """Return the address by which the ring knows a node; a client may have used another name. If
     the node does not answer in time, return the given one."""
+    from map_reduce.transport.resolver import is_ip_address
+
     if is_ip_address(address.host):
         return address
     try:

@@ -13,8 +13,6 @@ from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.job import Job
 from map_reduce.shipping.bundle import pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
-from map_reduce.shipping.unpicklable import advice_for_function, find_unpicklable, pickling_error
-from map_reduce.shipping.unused_attributes import drop_unused_attributes
 
 FUNCTIONS_BYTES_MAX = 4 << 30
 """Largest size of the functions, which the script holds in memory while it submits them."""
@@ -66,6 +64,13 @@ def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
     except (MemoryError, FunctionError, MapReduceWarning):
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
+        from map_reduce.shipping.unpicklable import (
+            advice_for_function,
+            find_unpicklable,
+            pickling_error,
+        )
+        from map_reduce.shipping.unused_attributes import drop_unused_attributes
+
         bare = drop_unused_attributes(functions, lambda value: pickling_error(value, dumps) is None)
         if bare is not None:
             functions = bare

@@ -20,7 +20,6 @@ from map_reduce.pickling import classes, markers, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
 from map_reduce.readers.frames import DataFrameRows
-from map_reduce.shipping.unpicklable import find_unpicklable
 from map_reduce.util.native import compiled
 
 _CLASS_FACTORIES = (
@@ -72,6 +71,8 @@ def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
+        from map_reduce.shipping.unpicklable import find_unpicklable
+
         for where, part in _labelled_parts(items, first_index, keyed):
             explanation = find_unpicklable(part, _pickle_data)
             if explanation is not None:

@@ -20,7 +20,8 @@ from map_reduce.client.inputs.items.item_splits import stable_items
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
-from map_reduce.execution.batches import read_batches, record_origin
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import record_origin
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.shipping.items import pickle_items, unpickle

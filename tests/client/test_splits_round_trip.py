@@ -13,7 +13,7 @@ from map_reduce.client.inputs.files import file_splits, line_boundaries
 from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.items import item_splits
 from map_reduce.client.inputs.items.item_splits import item_chunks
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
 

@@ -16,7 +16,7 @@ from map_reduce.client.inputs.recognition.table_warnings import (
     INSPECTED_BYTES,
     warn_of_non_data_rows,
 )
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines
 
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"

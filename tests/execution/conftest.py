@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from execution_runs import patch_everywhere
 
-from map_reduce.execution import batches
+from map_reduce.execution import text_batches
 from map_reduce.execution.map import mapper
 from map_reduce.execution.map.collectors import general
 from map_reduce.readers import lines
@@ -45,6 +45,6 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "python":
             patch_everywhere(patch, compiled=None)
-            patch.setattr(batches, "_on_demand", lambda data: None)
+            patch.setattr(text_batches, "_on_demand", lambda data: None)
             patch.setattr(lines, "lines_of", native.python_lines_of)
         yield

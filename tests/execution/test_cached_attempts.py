@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from map_reduce import counter, maps, origin, reducers
 from map_reduce.client.cache.combiners import Combining
 from map_reduce.client.cache.feeds import choose_ranges
-from map_reduce.execution import batches
+from map_reduce.execution import batch_reader
 from map_reduce.execution.cache import attempt as cached_attempt
 from map_reduce.execution.cache import outputs
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
@@ -139,7 +139,7 @@ def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch
 
     def counting_reads(*arguments, **options):
         reads.append(1)
-        return batches.read_batches(*arguments, **options)
+        return batch_reader.read_batches(*arguments, **options)
 
     monkeypatch.setattr(map_task, "read_batches", counting_reads)
     monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import maps, reducers
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.shuffle.memory import MemoryGauge

@@ -18,7 +18,7 @@ from map_reduce.client.inputs.files.file_splits import plan_file_splits
 from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import OutputError
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.pipeline.files import item_encoder, open_file_writer
 from map_reduce.files import Csv, Files, JsonLines, Parquet
 from map_reduce.jobs.scheduling.stored import part_bytes

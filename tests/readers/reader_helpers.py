@@ -11,7 +11,7 @@ import pytest
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import file_splits, line_boundaries
 from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.readers import split_reader

@@ -25,7 +25,7 @@ from map_reduce.client.inputs.describe import describe_input, describe_inputs
 from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, Parquet, WholeFiles
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]

@@ -17,7 +17,7 @@ from store_servers import SECRET, WebServer, nothing_kept, web_server
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.file_splits import plan_file_splits
 from map_reduce.errors import InputChangedError, InputUnreadableError
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.readers.storage import range_reader, store, time_limits
 from map_reduce.readers.storage.remote import read_remote_file

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from map_reduce.execution.batches import Batch, TextChunk
+from map_reduce.execution.batches import Batch
+from map_reduce.execution.text_batches import TextChunk
 from map_reduce.execution.work_stealing import RecordWindow
 
 

@@ -22,7 +22,8 @@ from map_reduce.errors import (
     TaskTimeoutError,
     UserCodeError,
 )
-from map_reduce.execution.batches import read_batches, record_origin
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import record_origin
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import ManagedFunction

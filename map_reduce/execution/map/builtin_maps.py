@@ -19,10 +19,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
 from itertools import repeat
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce import maps
-from map_reduce.execution.batches import TextChunk
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.collectors.contract import RestartNeeded
 from map_reduce.execution.map.collectors.sums import SumTableCollector
@@ -32,6 +31,9 @@ from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.shuffle.tables import SumTable
 from map_reduce.messages.work import HEAVY_S
 from map_reduce.util.native import compiled, lines_of
+
+if TYPE_CHECKING:
+    from map_reduce.execution.text_batches import TextChunk
 
 LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 """How many lines are counted between two checks of memory."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import BadPairError
 from map_reduce.execution.failures import UserCodeFailure
@@ -31,13 +31,15 @@ from map_reduce.execution.map.collectors.contract import (
     EncodedSegments,
     RestartNeeded,
 )
-from map_reduce.execution.map.column_groups import ColumnGrouper
 from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.readers.columns.cells import ScannedRows
+
+if TYPE_CHECKING:
+    from map_reduce.execution.map.column_groups import ColumnGrouper
 
 BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14
 """How many records are mapped between two checks of memory."""

@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from map_reduce.execution.bad_records import BadRecordFilter
-from map_reduce.execution.batches import Batch, read_batches, read_text_chunks
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
 from map_reduce.execution.lifecycle import begin_task
 from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path, unwrap_map
@@ -31,14 +31,11 @@ from map_reduce.execution.map.collectors.contract import (
     RestartNeeded,
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
-from map_reduce.execution.map.collectors.part import PartCollector
 from map_reduce.execution.map.collectors.sums import SumTableCollector
-from map_reduce.execution.map.column_groups import ColumnGrouper
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector
-from map_reduce.execution.map.wrappers import SkippingMap, TracingMap
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
@@ -49,6 +46,7 @@ from map_reduce.readers.columns.cells import FIELDS_MAX, WantedCells
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
+    from map_reduce.execution.bad_records import BadRecordFilter
     from map_reduce.execution.cache.reader import ResumingReader
 
 
@@ -111,6 +109,8 @@ class MapPhase:
 
     def write(self, writer: ResultWriter) -> MappedSplit:
         """Map the split, and hand all pairs to the writer. Raises as :meth:`run`."""
+        from map_reduce.execution.map.collectors.part import PartCollector
+
         collector = PartCollector(writer, self._functions.limit, self._tracker.window.end_early)
         return self._map(collector, self._functions.map, self._new_context())
 
@@ -123,6 +123,8 @@ class MapPhase:
         return may_add_up(functions, work) and has_text_fast_path(functions)
 
     def _count_text(self) -> MappedSplit:
+        from map_reduce.execution.text_batches import read_text_chunks
+
         functions, context = self._functions, self._new_context()
         collector = SumTableCollector(context, counts=isinstance(functions.map, CountingMap))
         counter = TextCounter(functions, collector, self._spiller, self._tracker)
@@ -155,14 +157,20 @@ class MapPhase:
         function, end = begin_task(function, record_by_record=bad_records is not None)
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
+            from map_reduce.execution.map.column_groups import ColumnGrouper
+
             bound_bytes = self._spiller.gauge.bound_bytes
             grouper = ColumnGrouper(wanted.function, self._functions, bound_bytes)
         cursor = SplitCursor(
             self._work.split, self._read(wanted), self._tracker, note, self._functions.step
         )
         if note is not None:
+            from map_reduce.execution.map.wrappers import TracingMap
+
             function = TracingMap(function, cursor, note)
         if bad_records is not None:
+            from map_reduce.execution.map.wrappers import SkippingMap
+
             groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
             function = SkippingMap(function, cursor, bad_records, groups, context.sorts, note)
         segments = Mapper(function, end, cursor, collector, context, self._tracker, grouper).run()

@@ -13,10 +13,9 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import ReduceError
-from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
@@ -41,6 +40,9 @@ from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.util.native import compiled
+
+if TYPE_CHECKING:
+    from map_reduce.execution.bad_records import BadRecordFilter
 
 KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX = 1 << 10, 1 << 14
 """How many keys are reduced between two checks of memory."""

@@ -98,7 +98,6 @@ from map_reduce.jobs.scheduling.losses import LossTracker
 from map_reduce.jobs.scheduling.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
-from map_reduce.jobs.scheduling.recovery import adopt, restore
 from map_reduce.jobs.scheduling.retries import RetryPolicy
 from map_reduce.jobs.scheduling.running import RunningAttempts
 from map_reduce.jobs.scheduling.speculation import BackupPolicy, IdleNodes, choose_new_node
@@ -368,6 +367,8 @@ class JobScheduler:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
         self.nodes.update([node.for_job(self.spec.rules) for node in event.nodes], self._now_s)
         if self.spec.splits:
+            from map_reduce.jobs.scheduling.recovery import adopt, restore
+
             restore(self.ledger, self.nodes, self._progress, self.spec, event)
             for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)

@@ -7,10 +7,12 @@ the ordinary reader of their kind, so its rules and messages apply to them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
 
 from map_reduce.readers.columns.cells import ColumnRecords, WantedCells
-from map_reduce.readers.columns.text import choose_scanner, scan_text
-from map_reduce.readers.lines import Lines, PieceAt
+
+if TYPE_CHECKING:
+    from map_reduce.readers.lines import Lines, PieceAt
 
 
 def read_columns(
@@ -22,5 +24,7 @@ def read_columns(
         from map_reduce.readers.columns.arrow import scan_table  # late: it needs pyarrow
 
         return scan_table(lines, pieces, first_line, wanted)
+    from map_reduce.readers.columns.text import choose_scanner, scan_text
+
     scanner = choose_scanner(lines, wanted)
     return None if scanner is None else scan_text(scanner, lines, pieces, first_line)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.failures import to_failed_outcome
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map.sort_sample import sample_bounds

@@ -26,7 +26,12 @@ import msgspec
 
 from map_reduce.util.environment import set_variables, set_worker_share
 from map_reduce.util.machine import CgroupMemory, processor_share, read_process_memory
-from map_reduce.workers.child.preload import is_fork_safe, preload_modules, reseed_generators
+from map_reduce.workers.child.preload import (
+    import_optional_parts,
+    is_fork_safe,
+    preload_modules,
+    reseed_generators,
+)
 from map_reduce.workers.child.worker import LaunchOptions, die_with, run_worker
 from map_reduce.workers.exit_status import EXIT_HAS_THREADS, EXIT_START_FAILED
 from map_reduce.workers.forkserver_protocol import (
@@ -120,6 +125,7 @@ class ForkServerLoop:
         find_largest = partial(find_largest_worker, idle_bytes=read_process_memory(os.getpid()))
         self._oom_guard = OomGuard(CgroupMemory(), find_largest=find_largest)
         self._forked_s = 0.0
+        self._forks = 0
         self._by_handle: dict[int, _ForkedChild] = {}  # until their slots close the handles
         self._poller = select.poll()
         self._sigchld_reader, self._sigchld_writer = (
@@ -178,6 +184,10 @@ class ForkServerLoop:
         return True
 
     def _fork(self, handle: socket.socket, connection: int, lifeline: int, errors: int) -> bool:
+        self._forks += 1
+        if self._forks == 2:
+            import_optional_parts()
+            gc.freeze()
         try:
             pid = os.fork()
         except OSError as error:

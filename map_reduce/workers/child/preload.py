@@ -52,6 +52,17 @@ def preload_modules(names: Sequence[str]) -> None:
     os.waitpid(pid, 0)
 
 
+def import_optional_parts() -> None:
+    """Import the parts of this library that only some jobs use. A fork server's first worker
+    imports those that it needs by itself; all later workers share them."""
+    import map_reduce.execution.map.column_groups
+    import map_reduce.execution.map.sort_sample
+    import map_reduce.execution.map.wrappers
+    import map_reduce.execution.text_batches
+    import map_reduce.readers.columns.text
+    import map_reduce.readers.frames  # noqa: F401
+
+
 def is_fork_safe() -> bool:
     """Whether this process can fork safely: no thread is left that a fork would miss."""
     threads = os.listdir("/proc/self/task")

@@ -22,7 +22,7 @@ from map_reduce.client.inputs.flags import files_from_flags
 from map_reduce.client.inputs.key_sampling import sample_file_lines
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import ConfigError
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.messages import BlockRef, BlockText, Split
 
 pytestmark = pytest.mark.long

@@ -1,0 +1,123 @@
+"""Reads a split as batches of records. ``text_batches.py`` reads those of files."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from map_reduce.errors import InputUnreadableError
+from map_reduce.execution.batches import (
+    BadFileTest,
+    Batch,
+    UnreadableInput,
+    require_block,
+)
+from map_reduce.execution.shuffle.serialization import load
+from map_reduce.messages.splits import (
+    BlockItems,
+    BlockText,
+    FileText,
+    FileTexts,
+    InlineItems,
+    PartItems,
+    Split,
+    UnreadFiles,
+)
+from map_reduce.readers.columns.cells import WantedCells
+from map_reduce.util.native import compiled
+
+
+def read_batches(
+    split: Split,
+    block: Path | None,
+    *,
+    keep_bad: bool = False,
+    is_bad: BadFileTest = lambda path, error: True,
+    wanted: WantedCells | None = None,
+) -> Iterator[Batch]:
+    """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
+
+    ``keep_bad``: yield undecodable lines as :class:`Undecodable`, and the unreadable part of a file
+    as one :class:`UnreadableInput`, if ``is_bad`` agrees. ``wanted``: the cells that map needs, if
+    that is known (``readers/columns/``).
+
+    Raises:
+        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
+            names; each message names the file.
+    """
+    if isinstance(split, FileTexts | FileText | BlockText):
+        from map_reduce.execution.text_batches import read_text_batches  # late: the readers
+
+        return read_text_batches(split, block, keep_bad, is_bad, wanted)
+    if isinstance(split, UnreadFiles):
+        return _report_unread_files(split, keep_bad)
+    if isinstance(split, PartItems):
+        return _read_result_parts(split, block)
+    data = split.data if isinstance(split, InlineItems) else require_block(block).read_bytes()
+    return _read_items(split, data, keep_bad)
+
+
+def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iterator[Batch]:
+    plain = None if compiled is None else compiled.load_lists(data)
+    items = plain or load(data, "the items of the input", InputUnreadableError)
+    if type(items) is not list and not keep_bad:
+        from map_reduce.readers.frames import RowsWithBadRecords
+
+        if type(items) is RowsWithBadRecords:
+            raise items.error()
+    if split.picked:
+        for index, (key, value, path, number) in enumerate(items):
+            yield Batch(range(index, index + 1), [key], [value], len(data), path, number)
+    elif split.keyed:
+        keys, values = [key for key, _ in items], [value for _, value in items]
+        yield Batch(range(len(items)), keys, values, len(data))
+    else:
+        numbers = range(split.first_index, split.first_index + len(items))
+        yield Batch(numbers, numbers, items, len(data))
+
+
+def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
+    """Read pickled ([keys], [values]), one after another (``reduce/output_writer.py``)."""
+    is_inline = split.ref is None and not split.pieces
+    with io.BytesIO(split.inline) if is_inline else open(require_block(block), "rb") as file:
+        end = file.seek(0, io.SEEK_END)
+        file.seek(0)
+        position = 0
+        while file.tell() < end:
+            what = "the results of the job that is the input"
+            keys, values = load(file, what, InputUnreadableError)
+            positions = range(position, position + len(values))
+            if split.first_index is None:
+                yield Batch(positions, keys, values, file.tell())
+            elif split.has_origins:
+                yield from _with_origins(positions, keys, values, file.tell())
+            else:
+                numbers = range(split.first_index + position, split.first_index + positions.stop)
+                items = list(zip(keys, values, strict=True)) if keys else values
+                yield Batch(positions, numbers, items, file.tell())
+            position = positions.stop
+
+
+def _with_origins(
+    positions: range, places: list[tuple[str, str, int]], items: list[Any], bytes_in: int
+) -> Iterator[Batch]:
+    """Yield stored items as if they were read from the places from which they have come."""
+    first = 0
+    for (path, unit), neighbours in groupby(places, itemgetter(0, 1)):
+        numbers = [number for _, _, number in neighbours]
+        same = slice(first, first + len(numbers))
+        yield Batch(positions[same], numbers, items[same], bytes_in, path, unit=unit)
+        first = same.stop
+
+
+def _report_unread_files(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
+    for number, file in enumerate(split.files):
+        if not keep_bad:
+            raise InputUnreadableError(file.error)
+        yield Batch(
+            range(number, number + 1), range(1), [UnreadableInput(file.error)], 0, file.path
+        )

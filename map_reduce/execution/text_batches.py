@@ -1,0 +1,254 @@
+"""Reads a split of files, or a block of their text, as batches of records."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from operator import length_hint
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.errors import InputError
+from map_reduce.execution.batches import (
+    BadFileTest,
+    Batch,
+    UnreadableInput,
+    describe_line_base,
+    require_block,
+)
+from map_reduce.messages.splits import (
+    BlockText,
+    FileText,
+    FileTexts,
+    Split,
+    TextFormat,
+)
+from map_reduce.readers import split_reader
+from map_reduce.readers.columns import read_columns
+from map_reduce.readers.columns.cells import WantedCells
+from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.split_reader import files_in_split, read_text_streams
+from map_reduce.util.native import compiled, count_line_ends, lines_of
+from map_reduce.util.user_warnings import warn
+
+SCAN_FACTOR = 4
+"""Text is scanned for cells in pieces that are this many times larger: it becomes no objects."""
+
+
+def read_text_batches(
+    split: FileTexts | FileText | BlockText,
+    block: Path | None,
+    keep_bad: bool,
+    is_bad: BadFileTest,
+    wanted: WantedCells | None,
+) -> Iterator[Batch]:
+    """Yield the records of files or of a block of text. ``read_batches`` explains the arguments."""
+    if isinstance(split, FileTexts):
+        return _read_files(files_in_split(split), 0, keep_bad, is_bad, wanted)
+    if isinstance(split, FileText):
+        return _read_files((split,), split.first_line, keep_bad, is_bad, wanted)
+    return _read_block(split, require_block(block), keep_bad, wanted)
+
+
+class TextChunk(NamedTuple):
+    """Some complete lines of plain text, as they are in a file."""
+
+    data: bytes
+    bytes_in: int
+    """How many bytes of the split were read up to the end of this chunk."""
+
+    place: str
+    """The file's path, and where in it the numbers of lines begin if that is not its beginning."""
+
+    first_line: int
+    lines: int
+
+
+def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | None]:
+    """Yield the text of :func:`read_batches` without dividing it into lines.
+
+    None means that the rest is not plain text. Raises as that function does, except for bytes
+    that are not UTF-8.
+    """
+    if isinstance(split, BlockText):
+        with open(require_block(block), "rb", buffering=0) as file:
+            lines = Lines(split.path, split.format, split.start)
+            yield from _chunk_text(lines, _read_pieces(file), split.path, split.first_line, 0)
+        return
+    if not isinstance(split, FileText | FileTexts):
+        yield None
+        return
+    bytes_before = 0
+    for part in files_in_split(split):
+        for text in read_text_streams(part):
+            place = describe_line_base(part, text.path)
+            yield from _chunk_text(text.lines(), text.pieces, place, text.first_line, bytes_before)
+        bytes_before += part.end - part.start
+
+
+def _chunk_text(
+    lines: Lines, pieces: Iterable[PieceAt], place: str, number: int, bytes_before: int
+) -> Iterator[TextChunk | None]:
+    if not lines.is_plain or lines.format.rows.kind:
+        yield None
+        return
+    for data, bytes_in in lines.whole(pieces):
+        count = count_line_ends(data, 0, len(data)) + (not data.endswith(b"\n"))
+        yield TextChunk(data, bytes_before + bytes_in, place, number, count)
+        number += count
+
+
+class LinesOnDemand(Sequence[str]):
+    """The lines of ASCII text. The first pass over them is faster than over a list, which is made
+    only for other uses. Needs the compiled part.
+
+    Raises:
+        ValueError: the text is not ASCII.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        assert compiled is not None
+        self._data = data
+        self._unused = [compiled.AsciiLines(data)]
+        self._count = length_hint(self._unused[0])
+
+    @cached_property
+    def _lines(self) -> list[str]:
+        return lines_of(self._data)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[str]:
+        return self._unused.pop() if self._unused else iter(self._lines)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._lines[index]
+
+
+def _on_demand(data: bytes) -> LinesOnDemand | None:
+    try:
+        return LinesOnDemand(data)
+    except ValueError:
+        return None
+
+
+def _read_records(
+    lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells | None
+) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
+    """Yield batches of records, each with their numbers and the bytes read so far."""
+    if wanted is not None and (columns := read_columns(lines, pieces, number, wanted)):
+        yield from columns
+        return
+    if compiled is None or not lines.is_plain or lines.format.rows.kind:
+        yield from get_record_kind(lines.format).read(lines, pieces, number)
+        return
+    for data, bytes_in in lines.whole(pieces):
+        records: Sequence[Any]
+        if (on_demand := _on_demand(data)) is None:
+            records = lines.decoded(data)
+        else:
+            records = on_demand
+            lines.skip_bytes(data)
+        yield range(number, number + len(records)), records, bytes_in
+        number += len(records)
+
+
+def _read_files(
+    splits: Iterable[FileText],
+    position: int,
+    keep_bad: bool,
+    is_bad: BadFileTest,
+    wanted: WantedCells | None,
+) -> Iterator[Batch]:
+    """Read several texts in turn. Record numbers start again in each, but positions continue."""
+    bytes_before = 0
+    for split in splits:
+        texts = _open_texts(split, wanted)
+        path, next_line, has_started = split.path, split.first_line, False
+        while True:
+            try:
+                text = next(texts, None)
+                if text is None:
+                    break
+                path, next_line, has_started = text.path, text.first_line, True
+                lines = text.lines(keep_bad=keep_bad)
+                for numbers, records, bytes_in in _read_records(
+                    lines, text.pieces, text.first_line, wanted
+                ):
+                    positions = range(position, position + len(records))
+                    read = bytes_before + bytes_in
+                    yield _new_batch(positions, numbers, records, read, path, split.format)
+                    next_line, position = numbers[-1] + 1, positions.stop
+            except InputError as error:
+                if not keep_bad or _breaks_next_split(split):
+                    raise
+                if not is_bad(path, error):
+                    break  # the attempt will fail, and another one will try the file
+                if split.text_start and not has_started:
+                    break  # it is in an earlier part, which reports it
+                if has_started:
+                    warn(
+                        f"the rest of {path!r} is left out, and counts as one bad record however "
+                        f"many it has: {error}",
+                        subject="the rest of a file",
+                    )
+                positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
+                read = bytes_before + split.end - split.start
+                unit = get_record_kind(split.format).unit or "line"
+                yield Batch(
+                    positions, numbers, [UnreadableInput(str(error))], read, path, unit=unit
+                )
+                position += 1
+                if path == split.path:
+                    break
+            if path != split.path:  # it was a file in an archive, which can have more
+                path, next_line = split.path, 0
+        bytes_before += split.end - split.start
+
+
+def _open_texts(split: FileText, wanted: WantedCells | None) -> Iterator[split_reader.Text]:
+    if wanted is None:
+        return read_text_streams(split)
+    if get_record_kind(split.format).is_table:
+        return read_text_streams(split, needed=wanted.names)
+    return read_text_streams(split, split_reader.PIECE_BYTES * (SCAN_FACTOR if wanted.scans else 1))
+
+
+def _new_batch(
+    positions: range,
+    numbers: Sequence[int],
+    records: Sequence[Any],
+    bytes_in: int,
+    path: str,
+    format: TextFormat,
+) -> Batch:
+    unit = get_record_kind(format).unit
+    if unit:
+        return Batch(positions, numbers, records, bytes_in, path, unit=unit)
+    return Batch(positions, [path], records, bytes_in, path, 0, unit)
+
+
+def _breaks_next_split(split: FileText) -> bool:
+    """Whether the next part's first row cannot be found if this part cannot be read."""
+    return split.format.rows.kind == "csv" and split.end < split.file_size
+
+
+def _read_block(
+    split: BlockText, block: Path, keep_bad: bool, wanted: WantedCells | None
+) -> Iterator[Batch]:
+    position = split.first_line
+    lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
+    with open(block, "rb", buffering=0) as file:
+        pieces = _read_pieces(file)
+        for numbers, records, bytes_in in _read_records(lines, pieces, position, wanted):
+            positions = range(position, position + len(records))
+            yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
+            position = positions.stop
+
+
+def _read_pieces(file: io.FileIO) -> Iterator[PieceAt]:
+    while data := file.read(split_reader.PIECE_BYTES):
+        yield data, file.tell()
