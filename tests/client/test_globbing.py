@@ -80,8 +80,20 @@ def test_folders_elsewhere_are_named(logs: Path) -> None:
     assert matching_files("logs/*/x.log") == ["more/x.log"]
 
 
+@pytest.mark.parametrize("pattern", ["logs/*/../c.log", "logs/**/./c.log", "logs//c.*"])
+def test_a_pattern_can_have_the_dots_and_slashes_of_a_path(pattern: str) -> None:
+    assert matching_files(pattern) == ["c.log"]
+
+
+def test_a_slash_at_the_end_matches_only_folders() -> None:
+    with pytest.raises(InputMissingError, match="matches only directories"):
+        expand_pattern("logs/*/")
+    assert matching_files("logs/**/") == matching_files("logs/**")
+
+
+@pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/*/*.log"])
 def test_folders_that_cannot_be_looked_into_are_named(
-    logs: Path, monkeypatch: pytest.MonkeyPatch
+    logs: Path, pattern: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.scandir
 
@@ -90,9 +102,11 @@ def test_folders_that_cannot_be_looked_into_are_named(
             raise PermissionError(errno.EACCES, "Permission denied", path)
         return real(path)
 
+    (logs / "2026").mkdir()
+    (logs / "c.log").rename(logs / "2026" / "c.log")
     monkeypatch.setattr(os, "scandir", scandir)
     with pytest.warns(UserWarning, match="'logs/2025' are left out: Permission denied"):
-        assert matching_files("logs/**/*.log") == ["c.log"]
+        assert matching_files(pattern) == ["2026/c.log"]
 
 
 def test_an_address_that_was_a_path() -> None:

@@ -1,16 +1,20 @@
-"""Matches the paths in a store against a pattern, by the same rules as for local files.
+"""Matches paths against a pattern, by the same rules on disk and in stores.
 
-Wildcards do not match names that begin with a dot, and ``**`` stands for any number of folders.
+Wildcards do not match names that begin with a dot. ``**`` stands for any number of folders, but not
+for links to folders, as in bash.
 """
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
 TEMPORARY = "_temporary"
 """The folder in which Spark and Hadoop keep the output of unfinished and failed tasks."""
+
+_WILDCARD = re.compile(r"[*?\[]")
 
 
 class PathPattern:
@@ -19,16 +23,27 @@ class PathPattern:
     def __init__(self, parts: Sequence[str]) -> None:
         parts = [part for part in parts if part]
         self._parts = [*parts, "*"] if parts[-1] == "**" else parts
+        self._start = self._skip_globstars({0})
 
     @property
     def prefix(self) -> str:
         """The text with which all matching paths begin."""
-        return re.split(r"[*?\[]", self._parts[0])[0]
+        return _WILDCARD.split(self._parts[0])[0]
 
     @property
     def file_name(self) -> str:
         """The pattern for the last name of a path."""
         return self._parts[-1]
+
+    def below(self, name: str, *, is_link: bool) -> PathPattern:
+        """Return the pattern for the paths below one entry of the folder."""
+        rest = copy.copy(self)
+        rest._start = self._advance(self._start, name, is_link=is_link)
+        return rest
+
+    def first_parts(self) -> list[str]:
+        """Return the parts that the first name of a path can match."""
+        return [part for at, part in enumerate(self._parts) if at in self._start]
 
     def matches(self, path: Sequence[str]) -> bool:
         """Whether a file with this path matches."""
@@ -44,18 +59,23 @@ class PathPattern:
 
     def _positions(self, path: Sequence[str]) -> set[int]:
         """Return the numbers of parts that this path can have used up."""
-        positions = self._skip_globstars({0})
+        positions = self._start
         for name in path:
-            positions = self._skip_globstars(
-                {
-                    at if part == "**" else at + 1
-                    for at, part in enumerate(self._parts)
-                    if at in positions
-                    and fnmatchcase(name, part)
-                    and (part.startswith(".") or not _is_hidden(name))
-                }
-            )
+            positions = self._advance(positions, name)
         return positions
+
+    def _advance(self, positions: set[int], name: str, *, is_link: bool = False) -> set[int]:
+        """Return the positions after one more name."""
+        return self._skip_globstars(
+            {
+                at if part == "**" else at + 1
+                for at, part in enumerate(self._parts)
+                if at in positions
+                and fnmatchcase(name, part)
+                and (part.startswith(".") or not _is_hidden(name))
+                and not (is_link and part == "**")
+            }
+        )
 
     def _skip_globstars(self, positions: set[int]) -> set[int]:
         """Add the positions after ``**``, which also matches no folder at all."""

@@ -229,7 +229,7 @@ def _list_saved_parts(folder: str) -> list[str]:
 def _list_table_folder(folder: str) -> list[str]:
     """Return the files of the table in a local folder."""
     links: list[str] = []
-    files = unique_files(sorted(set(glob_files(os.path.join(glob.escape(folder), "**"), links))))
+    files = unique_files(sorted(glob_files(os.path.join(glob.escape(folder), "**"), links)))
     warn_of_links(os.path.join(folder, "**"), links)
     notes: list[str] = []
     files = table_folders.table_files(folder, files, lambda paths: map(_read_magic, paths), notes)

@@ -1,17 +1,14 @@
-"""Expands a pattern into the local files that match it.
+"""Finds the local files that match a pattern (``patterns.py``).
 
-Patterns work as in :func:`glob.glob`, with three differences, so that no record is counted
-twice. ``**`` does not follow links to folders, as in bash. Wildcards do not enter ``_temporary``
-folders. A file that is found in several ways, such as by a link or by two different patterns, is
-found once. A file that is named in full is read as often as it is named.
+No record must be counted twice. So a file that is found in several ways, such as by a link, is
+found once, and wildcards leave out ``_temporary`` folders.
 """
 
 from __future__ import annotations
 
-import fnmatch
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -51,10 +48,10 @@ def expand_pattern(path: str) -> list[str]:
     if not glob.has_magic(path):
         raise InputMissingError(f"no file {quoted}{where}")
     links: list[str] = []
-    matched = sorted(set(glob_files(path, links)))
+    matched = sorted(glob_files(path, links))
     for folder in map(str, Path(path).parents if not matched else ()):
         if glob.has_magic(folder) and _exists(folder):  # for example "copy [1]"
-            matched = sorted(set(glob_files(glob.escape(folder) + path[len(folder) :], links)))
+            matched = sorted(glob_files(glob.escape(folder) + path[len(folder) :], links))
             break
     notes: list[str] = []
     files = patterns.without_temporary(path, unique_files(matched), notes)
@@ -75,33 +72,41 @@ def _exists(path: str) -> bool:
 
 
 def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
-    """Yield the matches, some perhaps several times. Adds links to folders that ``**`` met to
+    """Yield the files and folders that match. Adds links to folders that ``**`` met to
     ``links``."""
     parts = pattern.split(os.sep)
-    if "**" not in parts:
-        yield from glob.iglob(pattern)
-        return
-    index = parts.index("**")
-    before, after = os.sep.join(parts[:index]), parts[index + 1 :]
-    if index and not before:
-        before = os.sep
-    for base in glob.iglob(before) if glob.has_magic(before) else [before]:
-        for folder, folders, files in os.walk(base or os.curdir, onerror=_warn_of_folder):
-            folders[:] = [name for name in folders if not name.startswith(".")]
-            paths = (os.path.join(folder, name) for name in folders)
-            links += [path for path in paths if os.path.islink(path)]
-            if len(after) <= 1:
-                yield from _filter_names(folder, files, *(after or ["*"]))
-            else:
-                yield from glob_files(os.path.join(glob.escape(folder), *after), links)
+    if not parts[-1] and os.path.basename(pattern.rstrip(os.sep)) != "**":
+        parts[-1] = os.curdir  # only folders match
+    folders = [(os.sep if os.path.isabs(pattern) else "", patterns.PathPattern(parts))]
+    while folders:
+        folder, wanted = folders.pop()
+        for name, is_folder in _entries(folder, wanted.first_parts()).items():
+            if wanted.matches((name,)):
+                yield os.path.join(folder, name)
+            if is_folder and wanted.enters((name,)):
+                path = os.path.join(folder, name)
+                is_link = os.path.islink(path)
+                if is_link and wanted.is_recursive(()) and not name.startswith("."):
+                    links.append(path)
+                folders.append((path, wanted.below(name, is_link=is_link or name == os.curdir)))
 
 
-def _filter_names(folder: str, names: Iterable[str], pattern: str) -> Iterator[str]:
-    """Yield matching names. As with ``*``, only a pattern that begins with a dot matches hidden
-    files."""
-    for name in fnmatch.filter(names, pattern or "*"):
-        if pattern.startswith(".") or not name.startswith("."):
-            yield os.path.join(folder, name)
+def _entries(folder: str, parts: list[str]) -> dict[str, bool]:
+    """Return the names in a folder that can match these parts, and whether each is a folder.
+
+    Only a wildcard needs the permission to list the folder.
+    """
+    paths = {part: os.path.join(folder, part) for part in parts if not glob.has_magic(part)}
+    entries = {name: os.path.isdir(path) for name, path in paths.items() if _exists(path)}
+    if any(map(glob.has_magic, parts)):
+        try:
+            with os.scandir(folder or os.curdir) as listing:
+                for entry in listing:
+                    is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+                    entries[entry.name] = is_folder
+        except OSError as error:
+            _warn_of_folder(error)
+    return entries
 
 
 def unique_files(paths: list[str]) -> list[str]:
@@ -111,7 +116,7 @@ def unique_files(paths: list[str]) -> list[str]:
         try:
             status = os.stat(path)
         except OSError:  # the job reports it when it reads the file
-            by_identity[0, 0, path] = path
+            by_identity[0, 0, os.path.abspath(path)] = path
             continue
         if stat.S_ISDIR(status.st_mode):
             continue
