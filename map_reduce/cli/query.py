@@ -20,7 +20,7 @@ from map_reduce.cli.functions import load_functions, load_record_function, split
 from map_reduce.cli.tables import Layout
 from map_reduce.cli.text_checks import TextChecks
 from map_reduce.errors import ConfigError, FunctionError, shortened
-from map_reduce.readers.table_kinds import format_of_name
+from map_reduce.readers.detection.names import format_of_name
 from map_reduce.reducers.quantiles import Quantile
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from map_reduce.client.inputs.flags import INPUT_FLAGS, files_from_flags
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import ConfigError
 from map_reduce.files import INPUT_FORMATS
-from map_reduce.readers.table_kinds import format_of_name
+from map_reduce.readers.detection.names import format_of_name
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import no_warnings
 from map_reduce.util.written_numbers import UNKNOWN

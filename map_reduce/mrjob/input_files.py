@@ -73,7 +73,7 @@ def _local_size(path: str) -> int | None:
 
 
 def _stored_sizes(address: str) -> dict[str, int | None]:
-    from map_reduce.readers.storage.file_search import find_files  # late: few programs need them
+    from map_reduce.client.inputs.finding.addresses import find_files  # few programs need them
     from map_reduce.readers.storage.store_errors import FolderError
 
     below = f"{address.rstrip('/')}/**"

@@ -119,7 +119,7 @@ def _sheet(rows: Rows) -> RecordKind:
 
 
 def _detected(rows: Rows) -> RecordKind:
-    from map_reduce.readers.table_kinds import DetectedRows
+    from map_reduce.readers.detection.contents import DetectedRows
 
     return DetectedRows(rows, _create_kind)
 

@@ -12,7 +12,7 @@ from map_reduce import Csv, JsonArray, JsonLines, maps, reducers
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.file_splits import plan_file_splits
 from map_reduce.errors import InputEncodingError, InputUnreadableError, MapReduceWarning
-from map_reduce.readers.table_kinds import format_of_text
+from map_reduce.readers.detection.contents import format_of_text
 from map_reduce.testing import sequential
 from map_reduce.testing.input_records import recognise_map
 from map_reduce.util.written_numbers import EITHER, UNKNOWN

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from map_reduce.errors import InputUnreadableError, did_you_mean, shortened
+from map_reduce.readers.detection.contents import has_object_lines
 from map_reduce.readers.json.array import (
     CUT_OFF_CHARACTERS,
     ITEM_CHARACTERS_MAX,
@@ -27,7 +28,6 @@ from map_reduce.readers.json.array import (
 )
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText
-from map_reduce.readers.table_kinds import has_object_lines
 
 LOOK_AHEAD_CHARACTERS = 1 << 20
 """An object that is longer than this is not expected to be the first of many."""

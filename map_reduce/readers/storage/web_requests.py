@@ -9,10 +9,9 @@ from __future__ import annotations
 import base64
 import re
 from typing import Any, NamedTuple
-from urllib.parse import quote, urljoin, urlsplit
+from urllib.parse import SplitResult, quote, urljoin, urlsplit
 
 from map_reduce.readers.storage.web_environment import find_login, find_proxy
-from map_reduce.readers.storage.web_listing import with_credentials
 from map_reduce.util.redaction import WEB_SCHEMES
 
 REDIRECTS_MAX = 10
@@ -54,6 +53,25 @@ async def send_request(files: Any, address: str, headers: dict[str, str]) -> Web
         options.pop("params", None)
         if _exact_url(address).origin() != url.origin():
             options = _without_secrets(options)
+
+
+def with_credentials(link: str, address: str) -> str:
+    """Give a link the user and password of an address on the same server, if the link is
+    encrypted at least as well."""
+    url, own = urlsplit(link), urlsplit(address)
+    credentials, at, _ = own.netloc.rpartition("@")
+    if (
+        "@" in url.netloc
+        or server_of(url) != server_of(own)
+        or url.scheme not in (own.scheme, "https")
+    ):
+        return link
+    return url._replace(netloc=f"{credentials}{at}{url.netloc}").geturl()
+
+
+def server_of(url: SplitResult) -> tuple[str | None, int | None]:
+    """Return the host and the port, which is the same for http and https by default."""
+    return url.hostname, None if url.port in (80, 443) else url.port
 
 
 def _exact_url(address: str) -> Any:

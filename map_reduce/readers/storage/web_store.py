@@ -19,7 +19,6 @@ from map_reduce.readers.storage.file_status import StoredFile, strong_version, v
 from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import describe_store_error
-from map_reduce.readers.storage.web_listing import PageLinks, parse_links
 from map_reduce.readers.storage.web_requests import WebAnswer, send_request
 from map_reduce.util.redaction import redact_address, split_address
 from map_reduce.util.retry_after import parse_http_date
@@ -32,6 +31,17 @@ changed. If mirrors are chosen by chance, the right one is missed less than once
 
 MIRRORS_MAX = 8
 """If an address has more ETags than this for one size and date, they do not identify its bytes."""
+
+
+class WebPage(NamedTuple):
+    """The HTML of a page, or "" if it is of another type.
+
+    Relative links refer to ``address``. ``next_page`` is from the header ``Link``.
+    """
+
+    address: str
+    html: str = ""
+    next_page: str = ""
 
 
 class _RangeResponse(NamedTuple):
@@ -66,8 +76,8 @@ class WebStore(RemoteStore):
             modified_ns=response.modified_ns,
         )
 
-    def page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
-        """Return a page's final address and its links. Raises as :meth:`retry`.
+    def page(self, address: str, base: str = "") -> WebPage:
+        """Return the page at an address, after redirects. Raises as :meth:`retry`.
 
         Args:
             base: what relative links refer to, if it is not the address and there is no redirect.
@@ -77,25 +87,25 @@ class WebStore(RemoteStore):
             address=address,
         )
 
-    def try_links(self, address: str) -> list[str]:
-        """Return the links of a page that probably does not exist. There is only one request,
+    def try_page(self, address: str) -> WebPage:
+        """Return a page that probably does not exist. There is only one request,
         because servers report a missing page with all kinds of errors."""
         try:
-            return PendingRequest(self.run(self._page(address))).wait()[1].entries
+            return PendingRequest(self.run(self._page(address))).wait()
         except Exception as error:  # noqa: BLE001  aiohttp has many kinds
             log.debug(
                 "no page %s: %s",
                 redact_address(address),
                 describe_store_error(error, self.storage, address),
             )
-            return []
+            return WebPage(address)
 
-    async def _page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
+    async def _page(self, address: str, base: str = "") -> WebPage:
         response, redirect = await self._request(address)
         async with response:
             page_address = redirect or base or address
             if "Content-Type" in response.headers and "html" not in response.content_type:
-                return page_address, PageLinks([], [])
+                return WebPage(page_address)
             body = io.BytesIO(await response.read())
             data = b"".join(
                 decode_content(
@@ -106,10 +116,8 @@ class WebStore(RemoteStore):
                 text = data.decode(response.charset or "utf-8", "replace")
             except LookupError:
                 text = data.decode("utf-8", "replace")
-            links = parse_links(text, page_address)
-            if next_page := response.links.get("next"):
-                links.pages.append(str(next_page["url"]))
-            return page_address, links
+            next_page = response.links.get("next")
+            return WebPage(page_address, text, str(next_page["url"]) if next_page else "")
 
     def download(self, path: str) -> tuple[str, ...]:
         async def write() -> tuple[str, ...]:

@@ -35,16 +35,17 @@ from map_reduce.util.user_warnings import warn
 if TYPE_CHECKING:
     import glob
 
+    from map_reduce.client.inputs.finding import table_folders
+    from map_reduce.client.inputs.finding.store_search import FoundFiles
     from map_reduce.readers import kinds as readers_kinds
-    from map_reduce.readers.storage import local, table_folders
+    from map_reduce.readers.storage import local
     from map_reduce.readers.storage import pipes as storage_pipes
-    from map_reduce.readers.storage.file_search import FoundFiles
     from map_reduce.readers.storage.file_status import StoredFile
 else:  # only for files
     glob = LazyModule("glob")
     storage_pipes = LazyModule("map_reduce.readers.storage.pipes")
     local = LazyModule("map_reduce.readers.storage.local")
-    table_folders = LazyModule("map_reduce.readers.storage.table_folders")
+    table_folders = LazyModule("map_reduce.client.inputs.finding.table_folders")
     readers_kinds = LazyModule("map_reduce.readers.kinds")
 
 
@@ -321,7 +322,7 @@ class _RemoteFiles:
         self._storage = Storage(options=options)
         self._names = names
         if addresses:
-            from map_reduce.readers.storage.file_search import find_all_files  # few jobs need it
+            from map_reduce.client.inputs.finding.addresses import find_all_files
 
             is_table = readers_kinds.get_record_kind(format).is_table
             self._listings = find_all_files(addresses, self._storage, as_tables=is_table)

@@ -23,11 +23,12 @@ from map_reduce.util.user_warnings import warn
 if TYPE_CHECKING:
     import glob
 
-    from map_reduce.readers.storage import local, patterns
+    from map_reduce.client.inputs.finding import patterns
+    from map_reduce.readers.storage import local
 else:  # only for files
     glob = LazyModule("glob")
     local = LazyModule("map_reduce.readers.storage.local")
-    patterns = LazyModule("map_reduce.readers.storage.patterns")
+    patterns = LazyModule("map_reduce.client.inputs.finding.patterns")
 
 
 def expand_pattern(path: str) -> list[str]:

@@ -6,8 +6,8 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from map_reduce.readers.file_choice import FileChoice
-from map_reduce.readers.table_kinds import format_of_name, is_document, is_readme
+from map_reduce.readers.detection.file_choice import RECORD_KINDS, FileChoice
+from map_reduce.readers.detection.names import are_of_one_kind
 from map_reduce.util.redaction import public_name, redact_argument
 
 if TYPE_CHECKING:
@@ -18,8 +18,7 @@ def choose_matches(
     pattern: str, files: Sequence[str | StoredFile], kind: str
 ) -> Sequence[str | StoredFile]:
     """Return the files that can have records of this kind, and warn of the others."""
-    names = [*map(_name_of, files)]
-    if len({(format_of_name(name), is_document(name), is_readme(name)) for name in names}) < 2:
+    if kind not in RECORD_KINDS or are_of_one_kind(names := [*map(_name_of, files)]):
         return files
     choice = FileChoice(kind)
     chosen = [

@@ -1,7 +1,7 @@
-"""Finds out what kind of table is in files that were given only by their paths.
+"""Turns files that were given only by their paths into ``Csv``, ``JsonLines`` or another table.
 
-It is used where columns are asked for by name, which plain lines do not have. The name of the
-first file decides, or else its first bytes. A README or notes before it do not count.
+It is used where columns are asked for by name, which plain lines do not have. This module reads the
+beginnings of the files, and ``readers/detection/`` says what they are.
 """
 
 from __future__ import annotations
@@ -18,18 +18,11 @@ from map_reduce.client.inputs.files.file_splits import open_input
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.files import INPUT_FORMATS, Files, Parquet, TableOfAnyKind
+from map_reduce.readers.detection.contents import format_of_binary, format_of_files, format_of_text
+from map_reduce.readers.detection.names import format_of_name
 from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.split_reader import read_text_streams
-from map_reduce.readers.table_kinds import (
-    format_of_binary,
-    format_of_name,
-    format_of_text,
-    is_document,
-)
 from map_reduce.util.user_warnings import no_warnings
-
-FILES_MAX = 8
-"""How many files are tried, if the first ones are no tables."""
 
 
 def as_table(data: Any, columns: Collection[str] = ()) -> Any:
@@ -83,14 +76,8 @@ def _detect(files: Files, columns: Collection[str]) -> str:
         describe_input(Parquet(*files.paths, storage_options=files.storage_options))
         return "parquet"
     assert isinstance(listed, FileInput)
-    first = ""
     with closing(_detect_each(listed, columns)) as detected:
-        for path, format in islice(detected, FILES_MAX):
-            is_aside = os.path.basename(path).startswith(".") or is_document(path)
-            if not format or format_of_name(path) or not (format == "lines" or is_aside):
-                return format
-            first = first or format
-    return first or "lines"
+        return format_of_files(detected)
 
 
 def _detect_each(

@@ -38,13 +38,13 @@ from map_reduce.errors import InputError
 from map_reduce.messages import FileStamp, FileText, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.split_reader import SplitStream, open_split
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
 from map_reduce.readers.storage.unpacking import has_members
-from map_reduce.readers.table_kinds import is_archive_name
 from map_reduce.server.configs import processors
 
 FIRST_PART_BYTES = 8 << 20

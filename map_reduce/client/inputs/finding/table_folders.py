@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import unquote
 
+from map_reduce.client.inputs.finding import table_logs
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.readers.storage import table_logs
+from map_reduce.readers.detection.contents import TABLE_MAGIC
 from map_reduce.util.redaction import redact_argument
 
-MAGIC = (b"PAR1", b"ARROW1")
-MAGIC_BYTES = max(map(len, MAGIC))
+MAGIC_BYTES = max(map(len, TABLE_MAGIC))
 
 SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
 """Files that describe the other files of a table. The first two look like Parquet files."""
@@ -63,7 +63,7 @@ def table_files(
     left_out = {
         path
         for path, head in heads.items()
-        if _BACKUP_SUFFIX.search(path) or not (head is None or head.startswith(MAGIC))
+        if _BACKUP_SUFFIX.search(path) or not (head is None or head.startswith(TABLE_MAGIC))
     }
     data_files = [path for path in visible if path not in left_out]
     name = redact_argument(folder)

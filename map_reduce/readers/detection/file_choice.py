@@ -8,7 +8,12 @@ from __future__ import annotations
 
 import re
 
-from map_reduce.readers.table_kinds import format_of_name, is_archive_name, is_document, is_readme
+from map_reduce.readers.detection.names import (
+    format_of_name,
+    is_archive_name,
+    is_document,
+    is_readme,
+)
 from map_reduce.util.user_warnings import warn
 
 NAMES_SHOWN = 5
@@ -20,6 +25,9 @@ _FORMATS = {
     "detected": (("csv", "jsonl", "json"), ()),
 }
 """For each kind of table: the formats of its own files, and of those that it cannot read."""
+
+RECORD_KINDS = (*_FORMATS, "grouped", "separated")
+"""The kinds of records for which a README is no data."""
 
 _NUMBER = re.compile(r"[.-][\d-]+(?=(\.(gz|bz2|xz|zst|lz4))?$)")
 """Of a rotated file, as in ``a.csv.1``."""
@@ -57,8 +65,7 @@ class FileChoice:
 
     def note_read(self, name: str) -> None:
         """Note a file that is read whatever its name is. As plain lines, a README is data too."""
-        has_records = self._kind in (*_FORMATS, "grouped", "separated")
-        if has_records and is_readme(name) and not format_of_name(name):
+        if self._kind in RECORD_KINDS and is_readme(name) and not format_of_name(name):
             self._readmes.append(name)
 
     def describe_left_out(self) -> str:

@@ -7,6 +7,8 @@ from html.parser import HTMLParser
 from typing import NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote, urljoin, urlsplit
 
+from map_reduce.readers.storage.web_requests import server_of
+
 _ADDRESS_IN_TEXT = re.compile(r"https?://[-\w@:%+.~#?&/=]*[-\w/=]", re.ASCII)
 _OTHER_SCHEME = re.compile(r"(?i)(mailto|javascript|tel|data|magnet|about):|\w+://")
 _NEXT_TEXT = re.compile(r"(?i)(next|more|older|load more|show more)( \w+)?\W*|[>›»→]+")
@@ -83,7 +85,7 @@ def parse_links(page: str, address: str) -> PageLinks:
 
 
 def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
-    if _server(url) != _server(here):
+    if server_of(url) != server_of(here):
         return False
     names, own = _names(url), _names(here)
     is_same_folder = names == own or (names == own[:-1] and not here.path.endswith("/"))
@@ -102,23 +104,9 @@ def path_below(folder: str, link: str) -> tuple[str, ...] | None:
     """Return the unescaped names that lead from a folder to a link; None if it is elsewhere."""
     top, url = urlsplit(folder), urlsplit(link)
     start, names = _names(top), _names(url)
-    if _server(top) != _server(url) or names[: len(start)] != start:
+    if server_of(top) != server_of(url) or names[: len(start)] != start:
         return None
     return names[len(start) :]
-
-
-def with_credentials(link: str, address: str) -> str:
-    """Give a link the user and password of an address on the same server, if the link is
-    encrypted at least as well."""
-    url, own = urlsplit(link), urlsplit(address)
-    credentials, at, _ = own.netloc.rpartition("@")
-    if "@" in url.netloc or _server(url) != _server(own) or url.scheme not in (own.scheme, "https"):
-        return link
-    return url._replace(netloc=f"{credentials}{at}{url.netloc}").geturl()
-
-
-def _server(url: SplitResult) -> tuple[str | None, int | None]:
-    return url.hostname, None if url.port in (80, 443) else url.port
 
 
 def _names(url: SplitResult) -> tuple[str, ...]:

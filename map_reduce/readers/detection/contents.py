@@ -1,64 +1,48 @@
-"""Recognises the format of a table by its name or its beginning.
-
-The formats have the names of ``map_reduce.files.INPUT_FORMATS``.
-"""
+"""Recognises the format of a table by its beginning."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import islice
 from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.detection.names import format_of_name, is_document
 from map_reduce.readers.record_kind import RecordKind
 from map_reduce.util.nested import MISSING, find_nested
 
-_FORMATS = {
-    **dict.fromkeys(("csv", "tsv", "tab", "psv"), "csv"),
-    **dict.fromkeys(("jsonl", "ndjson"), "jsonl"),
-    **dict.fromkeys(("json", "geojson"), "json"),
-    **dict.fromkeys(("xlsx", "xlsm", "xls"), "excel"),
-    **dict.fromkeys(("parquet", "pq", "arrow", "feather"), "parquet"),
-}
-
 LINES_COMPARED = 50
 
-_ENDING = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
+TABLE_MAGIC = (b"PAR1", b"ARROW1")
+"""The first bytes of Parquet and Arrow files."""
 
-_DOCUMENT_ENDINGS = (".md", ".rst", ".htm", ".html", ".xml", ".yml", ".yaml")
-
-_README = re.compile(
-    r"(^|/)((?i:read_?me)([-_.][^/]*)?|((?i:licen[cs]e)|COPYING|NOTICE|CHANGELOG)(\.txt|\.md)?)$"
-)
+FILES_MAX = 8
+"""How many files are tried, if the first ones are no tables."""
 
 
-def is_readme(path: str) -> bool:
-    """Return whether a name is that of a README or a licence."""
-    return bool(_README.search(path))
+def format_of_files(files: Iterable[tuple[str, str]]) -> str:
+    """Return the format of the first file. A README or notes before it do not count.
 
-
-def is_document(path: str) -> bool:
-    """Return whether a name is that of a README, a licence or another text that is no table."""
-    return is_readme(path) or path.lower().endswith(_DOCUMENT_ENDINGS)
-
-
-def is_archive_name(path: str) -> bool:
-    """Return whether a name is that of a zip or tar archive."""
-    return bool(re.search(r"(?i)\.(zip|tar|tar\.\w+|tgz|tbz2?|txz|tzst)$", path))
-
-
-def format_of_name(path: str) -> str:
-    """Return the format that a name such as ``a.csv.gz`` stands for, or ""."""
-    ending = _ENDING.search(path.lower())
-    return _FORMATS.get(ending[1], "") if ending else ""
+    Args:
+        files: the path of each file with its own format, which is "" if it is unknown.
+    """
+    first = ""
+    for path, format in islice(files, FILES_MAX):
+        is_aside = os.path.basename(path).startswith(".") or is_document(path)
+        if not format or format_of_name(path) or not (format == "lines" or is_aside):
+            return format
+        first = first or format
+    return first or "lines"
 
 
 def format_of_binary(first: bytes) -> str:
     """Return the format of a file that begins with these bytes, or "" if it may contain text."""
-    if first.startswith((b"PAR1", b"ARROW1")):
+    if first.startswith(TABLE_MAGIC):
         return "parquet"
     is_workbook = first.startswith(b"PK\3\4") and re.search(rb"xl/(workbook|worksheets/)", first)
     return "excel" if is_workbook else ""
