@@ -6,29 +6,20 @@ found once, and wildcards leave out ``_temporary`` folders.
 
 from __future__ import annotations
 
+import glob
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from map_reduce.errors import (
     InputMissingError,
     shortened,
 )
-from map_reduce.util.lazy import LazyModule
+from map_reduce.client.inputs.finding import patterns
+from map_reduce.readers.storage import local
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
-
-if TYPE_CHECKING:
-    import glob
-
-    from map_reduce.client.inputs.finding import patterns
-    from map_reduce.readers.storage import local
-else:  # only for files
-    glob = LazyModule("glob")
-    local = LazyModule("map_reduce.readers.storage.local")
-    patterns = LazyModule("map_reduce.client.inputs.finding.patterns")
 
 
 def expand_pattern(path: str) -> list[str]:
