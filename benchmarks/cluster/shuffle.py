@@ -29,7 +29,7 @@ from typing import NamedTuple
 import psutil
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.inputs.items import item_splits
+from map_reduce.client.inputs.items import chunking
 from map_reduce.session.local_cluster import LocalCluster
 
 NODES = 3
@@ -51,7 +51,7 @@ def main() -> None:
     if options.kbit_per_s and not os.environ.get(ON_SLOW_LINK):
         sys.exit(on_slow_link(options.kbit_per_s))
     if options.what == "tiny":
-        item_splits.TASKS_PER_SLOT = options.tasks
+        chunking.TASKS_PER_SLOT = options.tasks
     os.environ["MR_ITEMS_PER_CHUNK"] = "1"
     with (
         LocalCluster(NODES, slots=1) as cluster,

@@ -6,9 +6,9 @@ import argparse
 from typing import Any
 
 from map_reduce.cli.expressions import Notation
+from map_reduce.cli.input_flags import INPUT_FLAGS, files_from_flags
 from map_reduce.cli.query import Query
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.flags import INPUT_FLAGS, files_from_flags
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import ConfigError
 from map_reduce.files import INPUT_FORMATS
@@ -50,7 +50,7 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
     flags = {name: getattr(options, name) for name in INPUT_FLAGS}
     format = options.input_format or "lines"
     if options.input_format is None and (query.names_columns or _shows_table(options, query)):
-        from map_reduce.client.inputs.recognition.kind_detection import (
+        from map_reduce.client.inputs.recognition.tables import (
             as_table,  # late: lines do not need it
         )
 

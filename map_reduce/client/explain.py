@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.formatting import format_duration, format_size
-from map_reduce.client.inputs.sampling import SampleInput
+from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.job import Job

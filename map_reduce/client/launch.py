@@ -17,14 +17,9 @@ from msgspec.structs import replace
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
-from map_reduce.client.inputs.describe import (
-    describe_input,
-    describe_inputs,
-    pin_inputs,
-    recognise_inputs,
-)
+from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
 from map_reduce.client.inputs.kinds import AnyInput
-from map_reduce.client.inputs.recognition.named_columns import with_columns
+from map_reduce.client.inputs.recognition import recognise_inputs, with_columns
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
@@ -121,7 +116,7 @@ def estimate_job(
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
     from map_reduce.client import explain
-    from map_reduce.client.inputs import sampling
+    from map_reduce.client.inputs.sampling import costs
 
     data = with_columns(data, column_names(job.map))
     with contextlib.ExitStack() as cleanup:
@@ -129,7 +124,7 @@ def estimate_job(
             cleanup.callback(part.let_go)
         slots, loads = access.capacity()
         job, sources = _describe(access, job, data)
-        sample = sampling.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
+        sample = costs.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
         reuse = ""
         each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
         if job.call_policy is not None:  # its calls are cached one by one, so they are not lost

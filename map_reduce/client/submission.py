@@ -36,8 +36,8 @@ from map_reduce._version import PYTHON
 from map_reduce.client.acceptance import await_acceptance
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.function_check import FunctionCheck
+from map_reduce.client.inputs.files.line_numbers import asks_for_origins, needs_line_numbers
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.line_numbers import asks_for_origins, needs_line_numbers
 from map_reduce.client.inputs.splitter import (
     SPEC_INLINE_BYTES_MAX,
     InputSplitter,
@@ -83,7 +83,7 @@ from map_reduce.util.user_name import user_name
 from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.sampling import SampleInput
+    from map_reduce.client.inputs.sampling.costs import SampleInput
 
 log = logging.getLogger(__name__)
 
@@ -199,9 +199,9 @@ def submit(
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         if job.sort and partitions > 1:
-            from map_reduce.client.inputs import key_sampling
+            from map_reduce.client.inputs.sampling import key_ranges
 
-            sample = submission.store_large_splits(key_sampling.sample_for_sorting(sources))
+            sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources))
             ranges = check.find_key_ranges(sample, partitions)
             partitions, bounds = ranges.bounds + 1, ranges.pickled
 

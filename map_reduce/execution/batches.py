@@ -32,8 +32,8 @@ from map_reduce.readers.columns import read_columns
 from map_reduce.readers.columns.cells import WantedCells
 from map_reduce.readers.frames import RowsWithBadRecords
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.split_reader import files_in_split, lines_before, read_text_streams
+from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.util.user_warnings import warn
 

@@ -74,7 +74,7 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
 class Rows(msgspec.Struct, frozen=True, array_like=True):
     """The records of a text: its lines, or the values in them."""
 
-    kind: str = ""  # a name in ``readers/lines.py``
+    kind: str = ""  # a name in ``readers/text/lines.py``
     separator: str = ""  # of CSV, such as ";" or ", "; "" until it is read from the first row
     columns: tuple[str, ...] = ()  # of CSV: () until the first row has named them; of tables: some
     named: bool = True  # rows are dicts; otherwise lists

@@ -11,8 +11,8 @@ import termios
 import zlib
 from typing import NamedTuple
 
-from map_reduce.client.inputs.files.file_listing import local_path
-from map_reduce.client.inputs.files.globbing import expand_pattern, unique_files
+from map_reduce.client.inputs.finding.listing import local_path
+from map_reduce.client.inputs.finding.local_search import expand_pattern, unique_files
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import is_compressed

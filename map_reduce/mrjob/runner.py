@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from map_reduce.client.inputs.files.file_listing import local_path
+from map_reduce.client.inputs.finding.listing import local_path
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapReduceError, with_type_of

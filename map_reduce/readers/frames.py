@@ -45,7 +45,7 @@ def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
 
 
 class RowsWithBadRecords(list[Any]):
-    """Rows of a frame, of which some are :class:`~map_reduce.readers.lines.Undecodable`."""
+    """Rows of a frame, of which some are :class:`~map_reduce.readers.text.lines.Undecodable`."""
 
     def error(self) -> InputUnreadableError:
         """The error for a job that does not skip bad records."""
@@ -145,7 +145,7 @@ class DataFrameRows(Sequence[Any]):
         rows = rows_of(self._names, columns) if columns else [{} for _ in self._numbers]
         if not problems:
             return rows
-        from map_reduce.readers.lines import Undecodable  # late: small jobs do not load it
+        from map_reduce.readers.text.lines import Undecodable  # late: small jobs do not load it
 
         marked = RowsWithBadRecords(rows)
         for at, reason in problems.items():

@@ -14,10 +14,10 @@ from typing import Any
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.encoding_detection import detect_encoding
 from map_reduce.readers.json.rows import ArrayItems, JsonItem, JsonLine
-from map_reduce.readers.lines import Lines, PieceAt, Undecodable
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.text.encoding import detect_encoding
+from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
 
 
 def get_record_kind(format: TextFormat) -> RecordKind:
@@ -83,13 +83,13 @@ def _csv(rows: Rows) -> RecordKind:
 
 
 def _grouped(rows: Rows) -> RecordKind:
-    from map_reduce.readers.multiline import MultilineRecords
+    from map_reduce.readers.text.multiline import MultilineRecords
 
     return MultilineRecords(rows)
 
 
 def _separated(rows: Rows) -> RecordKind:
-    from map_reduce.readers.multiline import SeparatedRecords
+    from map_reduce.readers.text.multiline import SeparatedRecords
 
     return SeparatedRecords(rows)
 

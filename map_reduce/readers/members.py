@@ -16,9 +16,9 @@ from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.detection.file_choice import NAMES_SHOWN, FileChoice
 from map_reduce.readers.detection.names import is_readme
-from map_reduce.readers.encoding_detection import DETECTION_BYTES, detect_encoding
 from map_reduce.readers.storage.streams import PushbackStream, Stream
 from map_reduce.readers.storage.unpacking import detect_packing, open_members
+from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 
 _METADATA = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini")
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.line_endings import LineEnds
-from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.text.line_endings import LineEnds
+from map_reduce.readers.text.lines import Lines, PieceAt
 
 NumberedRecords = tuple[Sequence[int], list[Any], int]
 """The numbers of the lines in which some records begin, the records, and how many bytes of the

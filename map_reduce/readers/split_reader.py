@@ -18,15 +18,15 @@ import msgspec
 
 from map_reduce.errors import InputChangedError, InputUnreadableError, is_missing_package
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
-from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.kinds import detect_format, get_record_kind
-from map_reduce.readers.line_endings import LineEnds, line_ends
-from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 from map_reduce.readers.storage.unpacking import decompress, detect_packing
+from map_reduce.readers.text.encoding import DETECTION_BYTES
+from map_reduce.readers.text.line_endings import LineEnds, line_ends
+from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:

@@ -9,15 +9,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.inputs.describe import (
-    describe_input,
-    list_inputs,
-    pin_inputs,
-    recognise_inputs,
-)
-from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
-from map_reduce.client.inputs.items.item_splits import stable_items
+from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
+from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.recognition import recognise_inputs
 from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import read_batches, record_origin

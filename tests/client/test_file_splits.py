@@ -15,13 +15,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits, line_boundaries
-from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import cutting, line_boundaries
+from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts
-from map_reduce.readers import line_endings
 from map_reduce.readers.split_reader import lines_before
+from map_reduce.readers.text import line_endings
 
 CONTENTS = st.lists(
     st.sampled_from([b"\n", b"\r\n", b"a", b"some words", b"\xff\xff", b"\x85" * 7])
@@ -67,7 +67,7 @@ def small(monkeypatch):
 
 def shrink(patch, piece_bytes, read_bytes):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        patch.setattr(file_splits, name, piece_bytes)
+        patch.setattr(cutting, name, piece_bytes)
     patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
     patch.setattr(line_boundaries, "BYTES_PER_THREAD_MIN", piece_bytes)
 
@@ -156,14 +156,14 @@ def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
     ("slots", "shares"), [(2, [4, 4, 4, 4, 4, 4, 2, 2, 1, 1]), (3, [4] * 9 + [2, 2, 2, 1, 1, 1])]
 )
 def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
-    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 10)
     files = describe_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
     splits = plan_file_splits(files, slots, numbered=numbered).splits
     assert [split.end - split.start for split in splits] == [500 * share for share in shares]
 
 
 def test_only_the_last_file_has_shorter_splits(tmp_path, monkeypatch):
-    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 10)
     files = describe_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
     sizes = [split.end - split.start for split in plan_file_splits(files, 2).splits]
     assert sizes == [350] * 4 + [400, 400, 200, 200, 100, 100]
@@ -254,13 +254,13 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = file_splits.line_starts
+    real = cutting.line_starts
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(file_splits, "line_starts", shrunk)
+    monkeypatch.setattr(cutting, "line_starts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         plan_file_splits(describe_input(path), 2)
 

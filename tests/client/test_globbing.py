@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.globbing import expand_pattern
+from map_reduce.client.inputs.finding.local_search import expand_pattern
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError

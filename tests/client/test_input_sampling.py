@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import sampling
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.key_sampling import sample_for_sorting
+from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.kinds import RingInput
-from map_reduce.client.inputs.sampling import sample_inputs
+from map_reduce.client.inputs.sampling import costs
+from map_reduce.client.inputs.sampling.costs import sample_inputs
+from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
 from map_reduce.errors import InputTypeError
 from map_reduce.files import Files
 from map_reduce.messages import InlineItems
@@ -36,8 +36,8 @@ def test_items(count, share):
     sampled = taken_items(sample)
     assert all(item == 3 * index for index, item in sampled)
     assert len(set(sampled)) == len(sampled), "none twice"
-    assert len(sampled) >= min(count, sampling.PIECE_ITEMS_MIN)
-    assert len(sampled) <= max(8 * sampling.PIECE_ITEMS_MIN, share * count)
+    assert len(sampled) >= min(count, costs.PIECE_ITEMS_MIN)
+    assert len(sampled) <= max(8 * costs.PIECE_ITEMS_MIN, share * count)
     assert len(sampled) * sample.scale == pytest.approx(count)
     if count >= 2000:
         assert max(index for index, _ in sampled) >= count * 7 // 8
@@ -67,8 +67,8 @@ def test_an_iterator_is_left_alone():
 )
 def test_files(lines, ending, encoding, piece_bytes):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(file_splits, "SPLIT_BYTES_MIN", 50)
-        patch.setattr(sampling, "PIECE_BYTES_MIN", piece_bytes)
+        patch.setattr(cutting, "SPLIT_BYTES_MIN", 50)
+        patch.setattr(costs, "PIECE_BYTES_MIN", piece_bytes)
         path = Path(folder, f"a{ending}")
         path.write_bytes(PACK[ending]("".join(f"{line}\n" for line in lines).encode(encoding)))
         sample = sample_inputs(

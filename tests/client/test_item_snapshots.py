@@ -9,10 +9,10 @@ import pytest
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.items import snapshots
-from map_reduce.client.inputs.items.item_splits import item_chunks, stable_items
+from map_reduce.client.inputs.items.chunking import item_chunks, stable_items
 from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
-from map_reduce.client.inputs.key_sampling import sample_for_sorting
-from map_reduce.client.inputs.reservoir import with_reservoir
+from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
+from map_reduce.client.inputs.sampling.reservoir import with_reservoir
 from map_reduce.errors import InputTypeError
 
 COUNT = 100

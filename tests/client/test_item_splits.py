@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.items import item_splits
-from map_reduce.client.inputs.items.item_splits import item_chunks
+from map_reduce.client.inputs.items import chunking
+from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.errors import InputTypeError
 
 
@@ -30,8 +30,8 @@ def read_records(chunks):
 )
 def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, bytes_max):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(item_splits, "CHUNK_BYTES_MAX", bytes_max)
-        patch.setattr(item_splits, "CHUNK_BYTES_TARGET", bytes_max // 2)
+        patch.setattr(chunking, "CHUNK_BYTES_MAX", bytes_max)
+        patch.setattr(chunking, "CHUNK_BYTES_TARGET", bytes_max // 2)
         chunks = list(item_chunks(describe_input(data if known else iter(data)), slots, per_chunk))
     assert list(read_records(chunks)) == list(enumerate(data))
     assert all(len(chunk.data) <= bytes_max or chunk.count == 1 for chunk in chunks)
@@ -87,8 +87,8 @@ def test_unknown_lengths_give_growing_chunks():
 
 
 def test_chunks_of_large_items_stay_near_the_target_and_under_the_bound(monkeypatch):
-    monkeypatch.setattr(item_splits, "CHUNK_BYTES_TARGET", 1_000)
-    monkeypatch.setattr(item_splits, "CHUNK_BYTES_MAX", 10_000)
+    monkeypatch.setattr(chunking, "CHUNK_BYTES_TARGET", 1_000)
+    monkeypatch.setattr(chunking, "CHUNK_BYTES_MAX", 10_000)
     data = [f"{n:0100}" for n in range(5_000)]
     for source in (data, iter(data)):
         chunks = list(item_chunks(describe_input(source), 1, 2))

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from map_reduce import WholeFiles
-from map_reduce.client.inputs import key_sampling, reservoir
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.inputs.key_sampling import sample_for_sorting
 from map_reduce.client.inputs.kinds import RingInput
-from map_reduce.client.inputs.reservoir import with_reservoir
+from map_reduce.client.inputs.sampling import key_ranges, reservoir
+from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
+from map_reduce.client.inputs.sampling.reservoir import with_reservoir
 from map_reduce.messages import PartItems
 from map_reduce.shipping.items import unpickle
 
@@ -74,7 +74,7 @@ def test_lines_of_files_from_all_over(tmp_path):
     numbers = sorted(int(line[5:]) for line in lines if line.startswith("line"))
     assert set(lines) - {"only"} <= {f"line {n:07}" for n in range(300_000)}  # none is cut
     gaps = [after - before for before, after in itertools.pairwise(numbers)]
-    assert max(gaps) < 300_000 / key_sampling.POSITIONS_MIN
+    assert max(gaps) < 300_000 / key_ranges.POSITIONS_MIN
     assert numbers[0] < 300
     for number, line in pairs[:100]:
         if line != "only":
@@ -84,8 +84,8 @@ def test_lines_of_files_from_all_over(tmp_path):
 @pytest.mark.parametrize("files", [1, 8])
 def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""
-    monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 8 * 2000)
-    monkeypatch.setattr(key_sampling, "BYTES_MAX", key_sampling.POSITIONS_MIN * 8 * 200)
+    monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 8 * 2000)
+    monkeypatch.setattr(key_ranges, "BYTES_MAX", key_ranges.POSITIONS_MIN * 8 * 200)
     each = 400_000 // files
     for file in range(files):
         numbers = range(file * each, (file + 1) * each)
@@ -97,22 +97,18 @@ def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
 
 
 def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
-    monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 40_000)
+    monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 40_000)
     (tmp_path / "a.txt").write_text("".join(f"{n:20000}\n" for n in range(500)))
     _, pairs = picked(tmp_path / "a.txt")
-    assert (
-        key_sampling.BYTES_MAX / 2
-        < sum(len(line) for _, line in pairs)
-        < 2 * key_sampling.BYTES_MAX
-    )
+    assert key_ranges.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * key_ranges.BYTES_MAX
 
 
 def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
-    monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 100_000)
-    for number in range(2 * key_sampling.POSITIONS_MIN):
+    monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 100_000)
+    for number in range(2 * key_ranges.POSITIONS_MIN):
         (tmp_path / f"{number}.txt").write_text(f"{number:200000}")
     _, pairs = picked(WholeFiles(str(tmp_path / "*.txt")))
-    assert len(pairs) == key_sampling.POSITIONS_MIN
+    assert len(pairs) == key_ranges.POSITIONS_MIN
 
 
 def test_records_are_picked_from_compressed_files(tmp_path):

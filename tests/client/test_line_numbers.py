@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from map_reduce import Options, maps, origin
-from map_reduce.client.inputs.line_numbers import needs_line_numbers
+from map_reduce.client.inputs.files.line_numbers import needs_line_numbers
 from map_reduce.job import Job
 from map_reduce.shipping.functions import pickle_functions
 

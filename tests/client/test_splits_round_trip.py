@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits, line_boundaries
-from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
-from map_reduce.client.inputs.items import item_splits
-from map_reduce.client.inputs.items.item_splits import item_chunks
+from map_reduce.client.inputs.files import cutting, line_boundaries
+from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.items import chunking
+from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
@@ -53,7 +53,7 @@ def numbered_lines(text: str) -> list[tuple[int, str]]:
 def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_packed):
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-            patch.setattr(file_splits, bound, piece_bytes)
+            patch.setattr(cutting, bound, piece_bytes)
         patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
         expected, paths = [], []
         for (number, text), packed in zip(enumerate(texts), all_packed, strict=False):
@@ -88,7 +88,7 @@ def as_block_splits(files, folder):
 )
 def test_items_and_pairs(data, keyed, bytes_max):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(item_splits, "CHUNK_BYTES_MAX", bytes_max)
+        patch.setattr(chunking, "CHUNK_BYTES_MAX", bytes_max)
         given_as = {str(n): item for n, item in enumerate(data)} if keyed else data
         expected = list(given_as.items()) if keyed else list(enumerate(data))
         chunks = [(chunk, None) for chunk in item_chunks(describe_input(given_as), 2, 3)]

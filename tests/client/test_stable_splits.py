@@ -20,7 +20,7 @@ from map_reduce import Csv, Files, JsonArray, JsonLines, Parquet, TextRecords, W
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.kinds import ItemInput, RingInput
 from map_reduce.client.inputs.splitter import InputSplitter
-from map_reduce.client.inputs.stable import file_memo, file_scans, stable_files, stable_items
+from map_reduce.client.inputs.stable import file_memo, file_parts, file_scans, item_parts
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages import BlockRef, BlockText, FilesSeen, FileTexts, PartItems
 from map_reduce.messages.identifiers import UNCHECKED
@@ -253,7 +253,7 @@ def test_only_very_many_tiny_files_share_splits(tmp_path):
 
 
 def test_copies_of_one_file_share_splits_of_a_limited_size(tmp_path):
-    last = split([write(tmp_path / "a", "a\n")] * 1024).splits[stable_files.SINGLE_FILES_MAX :]
+    last = split([write(tmp_path / "a", "a\n")] * 1024).splits[file_parts.SINGLE_FILES_MAX :]
     assert [len(each.files) for each in last if isinstance(each, FileTexts)] == [256, 256]
 
 
@@ -362,7 +362,7 @@ def test_the_memo_drops_its_oldest_values(tmp_path, monkeypatch):
 
 
 def test_blocks_of_a_grown_file_or_pipe_stay(tmp_path, monkeypatch):
-    monkeypatch.setattr(stable_files, "BLOCK_BYTES", 100_000)
+    monkeypatch.setattr(file_parts, "BLOCK_BYTES", 100_000)
     path = write(tmp_path / "log", lines(50_000))
     result = split(path, sees_files=False)
     assert {type(each) for each in result.splits} == {BlockText}
@@ -436,7 +436,7 @@ def test_chunks_have_whole_batches_and_bounded_bytes(monkeypatch):
     batches = split(ItemInput(range(20_005), False, None, multiple=10)).splits
     assert {each.count % 10 for each in batches[:-1]} == {0}
     assert sum(each.count for each in batches) == 20_005
-    monkeypatch.setattr(stable_items, "CHUNK_BYTES_TARGET", 4000)
+    monkeypatch.setattr(item_parts, "CHUNK_BYTES_TARGET", 4000)
     items = [f"{n:0100}" for n in range(5000)]
     assert max(each.count for each in split(items).splits) == 32
     before = digests(items)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.recognition.table_warnings import (
     INSPECTED_BYTES,

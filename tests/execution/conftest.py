@@ -10,7 +10,7 @@ from execution_runs import patch_everywhere
 from map_reduce.execution import batches
 from map_reduce.execution.map import mapper
 from map_reduce.execution.map.collectors import general
-from map_reduce.readers import lines
+from map_reduce.readers.text import lines
 from map_reduce.util import native
 
 

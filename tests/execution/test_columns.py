@@ -32,7 +32,7 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import Rows
 from map_reduce.readers import split_reader
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 from map_reduce.util import native
 
 pytestmark = pytest.mark.skipif(native.compiled is None, reason="there is no compiled part")

@@ -38,7 +38,7 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
-from map_reduce.readers.encoding_detection import detect_encoding
+from map_reduce.readers.text.encoding import detect_encoding
 
 REF = BlockRef("b", 0, b"")
 PACKERS: dict[str, Callable[[bytes], bytes]] = {

@@ -18,7 +18,7 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers import frames
 from map_reduce.readers.csv import batches as csv_batches
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.lines import Lines
+from map_reduce.readers.text.lines import Lines
 from map_reduce.util import native
 
 loops: Any = native.compiled

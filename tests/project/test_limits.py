@@ -17,7 +17,7 @@ import pytest
 from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter

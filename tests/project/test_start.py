@@ -45,9 +45,9 @@ OF_NO_USE = {
     "map_reduce.transport.wire",
     # for files, and for attempts that fail
     *(
-        "map_reduce.client.inputs.files.file_splits",
+        "map_reduce.client.inputs.files.cutting",
         "map_reduce.readers.split_reader",
-        "map_reduce.readers.lines",
+        "map_reduce.readers.text.lines",
     ),
     *("map_reduce.execution.failures", "map_reduce.execution.shuffle.memory"),
 }

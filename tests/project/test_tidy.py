@@ -203,6 +203,21 @@ def test_pyro4_is_known_to_the_transport_alone():
     assert users <= {"transport"}
 
 
+def test_a_path_goes_one_way():
+    """Readers list no folders, and the search for files knows none of the later steps."""
+    listing = re.compile(r"\b(os\.(listdir|scandir|walk)|i?glob|rglob|iterdir)\(")
+    readers = [path for path in MODULES if layer_of(path) == "readers"]
+    assert [name_of(path) for path in readers if listing.search(path.read_text("utf-8"))] == []
+    inputs = "map_reduce.client.inputs."
+    used = {
+        name.removeprefix(inputs).partition(".")[0]
+        for path in MODULES
+        for name in all_imports(path)
+        if module_of(path).startswith(f"{inputs}finding") and name.startswith(inputs)
+    }
+    assert used == {"finding", "kinds"}
+
+
 def test_no_modules_import_each_other():
     """Imports inside functions and under TYPE_CHECKING count, too."""
     edges = {

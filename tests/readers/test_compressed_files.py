@@ -20,8 +20,8 @@ import pytest
 from reader_helpers import line_records
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.messages import TextFormat
@@ -226,7 +226,7 @@ TEXT = "\n".join(LINES).encode()
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are cut as if they were large."""
-    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 2000)
+    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 2000)
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 5000)
 
 

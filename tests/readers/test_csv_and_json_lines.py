@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 from reader_helpers import records, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
 from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.files import Csv, Files, JsonLines
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.csv import rows as csv_rows
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
 

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from reader_helpers import records_of
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, maps
-from map_reduce.client.inputs.describe import describe_input, recognise_inputs
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
-from map_reduce.client.inputs.recognition.named_columns import with_columns
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.recognition import recognise_inputs, with_columns
 from map_reduce.errors import InputError, MapReduceWarning
 from map_reduce.execution.batches import UnreadableInput
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 
 NAMES = ("id", "city", "amount", "machines")
 CITIES = ("Rome", "București", "New York")

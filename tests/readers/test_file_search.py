@@ -22,7 +22,7 @@ from pyarrow import feather, parquet
 from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
 
 from map_reduce.client.inputs.describe import describe_input, describe_inputs
-from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.execution.batches import read_batches

@@ -13,8 +13,8 @@ from loopback_only import loopback_only
 from store_servers import nothing_kept
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.results import object_store
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
@@ -53,7 +53,7 @@ def test_files_are_found_cut_and_read(
 ) -> None:
     import fsspec
 
-    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
     files.pipe_file("books/logs/a.txt", TEXT)

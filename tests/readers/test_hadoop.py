@@ -22,8 +22,8 @@ from store_servers import nothing_kept
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
@@ -144,7 +144,7 @@ def test_a_path_that_cannot_be_read_is_named(
 def test_a_node_that_ends_while_its_file_is_read(
     root: str, server: Hadoop, files: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", len(WORDS) // 4)
+    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", len(WORDS) // 4)
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()

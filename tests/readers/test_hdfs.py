@@ -20,8 +20,8 @@ from reader_helpers import records_of
 from store_servers import HdfsServer, nothing_kept, web_server
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
 from map_reduce.files import Csv
 from map_reduce.messages import Split
@@ -41,7 +41,7 @@ def module_hdfs() -> Iterator[HdfsServer]:
 @pytest.fixture
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
     """The server, and bounds so small that files are cut and read in many ranges."""
-    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
     monkeypatch.setitem(storage_hdfs._FAST_FAILOVER, "dfs.client.failover.sleep.base.millis", "1")

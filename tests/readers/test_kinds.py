@@ -9,11 +9,11 @@ from input_samples import SAMPLES, kinds_of_files
 
 import map_reduce
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.batches import UnreadableInput, read_batches
 from map_reduce.files import INPUT_FORMATS, Files, TableOfAnyKind
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 
 ROOT = Path(__file__).parents[2]
 

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.errors import ConfigError, InputEncodingError
 from map_reduce.files import TextRecords, WholeFiles
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 
 LINES = st.lists(st.sampled_from([">", ">a ü", "ü", "", "//", "some words", "x>"]), max_size=12)
 ENCODINGS = st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "cp1252"])

@@ -19,10 +19,10 @@ import pytest
 from reader_helpers import blocks, records, records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
-from map_reduce.client.inputs.items.item_splits import item_chunks
-from map_reduce.client.inputs.key_sampling import sample_frame_rows
+from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.sampling.key_ranges import sample_frame_rows
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.files import Files, Parquet
 from map_reduce.readers.frames import DataFrameRows

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import TextBlock, read_file_blocks
+from map_reduce.client.inputs.files.cutting import TextBlock, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.sampling import sample_inputs
+from map_reduce.client.inputs.sampling.costs import sample_inputs
 from map_reduce.errors import InputTypeError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import UnreadFile

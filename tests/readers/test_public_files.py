@@ -10,11 +10,11 @@ import pytest
 from reader_helpers import records, records_of
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.files import Csv, Files, JsonArray, JsonLines, Parquet
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 
 PUBLIC = Path(__file__).parent / "public"
 

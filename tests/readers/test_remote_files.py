@@ -30,8 +30,8 @@ from store_servers import (
 )
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -93,7 +93,7 @@ def nobody() -> Iterator[str]:
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut, and read in many ranges."""
-    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 100)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MAX", 1500)
 
@@ -138,7 +138,7 @@ def test_a_large_file_is_cut_and_lines_have_their_numbers(web: WebServer, s3: S3
 def test_packed_files(
     web: WebServer, monkeypatch: pytest.MonkeyPatch, pack: Any, parts: int
 ) -> None:
-    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 5000)
     web.files["a.log"] = pack(os.urandom(20_000).hex().encode() + b"\n" + TEXT)
     splits = splits_of(web.address("a.log"))
     assert len(splits) == parts

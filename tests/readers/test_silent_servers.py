@@ -17,7 +17,7 @@ from loopback_only import loopback_only
 from store_servers import nothing_kept
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputUnreadableError, OutputError
 from map_reduce.execution.batches import read_batches

@@ -16,12 +16,12 @@ from reader_helpers import blocks, records_of, shrink
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
-from map_reduce.readers import line_endings
+from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.readers.csv import batches as csv_batches
-from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.storage.local import OpenFile
-from map_reduce.readers.windows_text import PLACE_BYTES, PLACES
+from map_reduce.readers.text import line_endings
+from map_reduce.readers.text.cp1252 import PLACE_BYTES, PLACES
+from map_reduce.readers.text.lines import Undecodable
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
 

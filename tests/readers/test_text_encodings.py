@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from reader_helpers import line_records, records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.errors import InputEncodingError
 from map_reduce.files import Files
 from map_reduce.messages import TextFormat
-from map_reduce.readers.encoding_detection import detect_encoding
-from map_reduce.readers.line_endings import line_ends
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.encoding import detect_encoding
+from map_reduce.readers.text.line_endings import line_ends
+from map_reduce.readers.text.lines import Undecodable
 
 MARKED = ["utf-8-sig", "utf-16", "utf-32"]
 CUT = [

@@ -11,7 +11,7 @@ import pytest
 from map_reduce.errors import InputEncodingError
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.lines import Lines, Undecodable
+from map_reduce.readers.text.lines import Lines, Undecodable
 
 JSON_LINES = [b'{"a": [1, 2.5, null]}', '"é😀"'.encode(), b" 1 ", b"-0.0", b"9" * 30, b"{}\r"]
 UNUSUAL_LINES = [b"", b" ", b"NaN", b"1e999", b'"\\ud800"', b"1 2", b"[1,", b"2]", b"1\r2", b"{}{}"]

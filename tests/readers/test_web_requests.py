@@ -15,7 +15,7 @@ from loopback_only import loopback_only, refusing
 from store_servers import SECRET, WebServer, nothing_kept, web_server
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
+from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.errors import InputChangedError, InputUnreadableError
 from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files

@@ -27,16 +27,16 @@ import pytest
 
 from map_reduce import maps, reducers
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits
-from map_reduce.client.inputs.items.item_splits import item_chunks
-from map_reduce.client.inputs.key_sampling import sample_frame_rows
+from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.items.chunking import item_chunks
+from map_reduce.client.inputs.sampling.key_ranges import sample_frame_rows
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import ConfigError, InputError, OutputError
 from map_reduce.execution.batches import read_batches
 from map_reduce.files import Parquet
-from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.tables import rows as tables
+from map_reduce.readers.text.lines import Undecodable
 from map_reduce.writers.arrow_table import build_table
 from map_reduce.writers.pandas_frames import to_pandas
 from map_reduce.writers.text import line_formatter
@@ -340,7 +340,7 @@ def test_the_sample_of_a_frame_has_no_bad_records() -> None:
 IN_A_NEW_PROCESS = """
 import sys
 from map_reduce.client.inputs.describe import describe_input as read_input
-from map_reduce.client.inputs.files.file_splits import plan_file_splits as file_plan
+from map_reduce.client.inputs.files.cutting import plan_file_splits as file_plan
 from map_reduce.files import Parquet
 from map_reduce.execution.batches import read_batches as batches_of
 

@@ -34,17 +34,14 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
-from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
 from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
     InputTypeError,
 )
 from map_reduce.files import Files
-from map_reduce.maps import Fields
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
-from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import warn
 
 
@@ -77,25 +74,6 @@ def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInpu
         else describe_input(part, skip_unreadable, names)
         for part in list_inputs(data)
     ]
-
-
-def recognise_inputs(
-    access: Session | None, sources: Sequence[AnyInput], function: Any = None
-) -> tuple[list[AnyInput], Any]:
-    """Return described inputs and their map function, with what samples of the files show
-    (``recognition.py``). The user is told of it through ``access``."""
-    has_findings = any(
-        one.format.rows.kind == "csv"
-        or (one.found_format and one.format.rows.kind not in KINDS_WITH_PARTS)
-        for one in sources
-        if isinstance(one, FileInput)
-    )
-    needs_mark = type(function) is Fields and function.is_number and not function.decimal
-    if not (has_findings or needs_mark):
-        return [*sources], function
-    from map_reduce.client.inputs.recognition.samples import recognise  # late: few jobs need it
-
-    return recognise(access, sources, function)
 
 
 def describe_input(
@@ -181,10 +159,10 @@ def _list_files(
     names: dict[str, str],
     storage_options: Mapping[str, Any] | None = None,
 ) -> FileInput:
-    from map_reduce.client.inputs.files import file_listing  # late: it loads the readers
+    from map_reduce.client.inputs.finding import listing  # late: it loads the readers
 
-    options = file_listing.encode_storage_options(storage_options)
-    return file_listing.list_files(paths, text_format, skip_unreadable, names, options)
+    options = listing.encode_storage_options(storage_options)
+    return listing.list_files(paths, text_format, skip_unreadable, names, options)
 
 
 def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:

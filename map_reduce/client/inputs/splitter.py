@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from map_reduce.client.inputs.items.item_splits import SINGLE_TASK_CHUNKS, item_chunks
+from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition.notices import (
     KINDS_WITH_PARTS,
@@ -35,8 +35,8 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.files.file_splits import TextBlock
-    from map_reduce.client.inputs.sampling import SampleInput
+    from map_reduce.client.inputs.files.cutting import TextBlock
+    from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.inputs.stable.contents import SplitContent
 
 
@@ -61,9 +61,9 @@ class SplitInput(NamedTuple):
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
     """Whether it is known before splitting that an input has work for several slots."""
     if isinstance(source, FileInput):
-        from map_reduce.client.inputs.files import file_splits
+        from map_reduce.client.inputs.files import cutting
 
-        return source.size_bytes > file_splits.SPLIT_BYTES_MIN
+        return source.size_bytes > cutting.SPLIT_BYTES_MIN
     if isinstance(source, ItemInput):
         return (source.length or 0) > SINGLE_TASK_CHUNKS * items_per_chunk
     return isinstance(source, RingInput) and len(source.splits) > 1
@@ -107,7 +107,7 @@ class InputSplitter:
         while they are read. Raises as :meth:`split`.
         """
         if keep_sample and isinstance(source, ItemInput):
-            from map_reduce.client.inputs import reservoir
+            from map_reduce.client.inputs.sampling import reservoir
 
             return reservoir.with_reservoir(source)
         if not isinstance(source, FileInput):
@@ -179,10 +179,10 @@ class InputSplitter:
         if not self._stable:
             yield from item_chunks(source, self._slots, items_per_chunk)
             return
-        from map_reduce.client.inputs.stable import stable_items
+        from map_reduce.client.inputs.stable import item_parts
 
-        for chunk in stable_items.stable_chunks(source, items_per_chunk):
-            contents.append(stable_items.describe_chunk(chunk))
+        for chunk in item_parts.stable_chunks(source, items_per_chunk):
+            contents.append(item_parts.describe_chunk(chunk))
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
@@ -205,11 +205,11 @@ class InputSplitter:
             yield chunk.in_block(self._put(chunk.data))
 
     def _split_sample(self, source: SampleInput) -> Iterator[Split]:
-        from map_reduce.client.inputs.files import file_splits
+        from map_reduce.client.inputs.files import cutting
 
         self._check()
         for piece in source.pieces:
-            if isinstance(piece, file_splits.TextBlock):
+            if isinstance(piece, cutting.TextBlock):
                 yield self._store_text(piece)
             elif isinstance(piece, InlineItems) and len(piece.data) > SPEC_INLINE_BYTES_MAX:
                 yield piece.in_block(self._put(piece.data))
@@ -221,14 +221,14 @@ class InputSplitter:
                 yield piece
 
     def _store_files(self, files: FileInput, *, lasting: bool = False) -> RingInput:
-        from map_reduce.client.inputs.files import file_splits
-        from map_reduce.client.inputs.stable import stable_files
+        from map_reduce.client.inputs.files import cutting
+        from map_reduce.client.inputs.stable import file_parts
 
         splits: list[Split] = []
         contents: list[SplitContent | None] = []
         unread: list[UnreadFile] = []
-        block_bytes = stable_files.BLOCK_BYTES if self._stable else 0
-        for block in file_splits.read_file_blocks(files, self._slots, block_bytes):
+        block_bytes = file_parts.BLOCK_BYTES if self._stable else 0
+        for block in cutting.read_file_blocks(files, self._slots, block_bytes):
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
@@ -236,7 +236,7 @@ class InputSplitter:
                     tell_recognised(self._access, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
-                    contents.append(stable_files.describe_block(block))
+                    contents.append(file_parts.describe_block(block))
         splits += _unread_splits(unread)
         return RingInput(tuple(splits), self._one_for_each(splits, contents))
 
@@ -246,13 +246,13 @@ class InputSplitter:
 
     def _split_files(self, files: FileInput) -> SplitInput:
         if self._stable:
-            from map_reduce.client.inputs.stable import stable_files
+            from map_reduce.client.inputs.stable import file_parts
 
-            plan, contents = stable_files.plan_stable_splits(files)
+            plan, contents = file_parts.plan_stable_splits(files)
         else:
-            from map_reduce.client.inputs.files import file_splits
+            from map_reduce.client.inputs.files import cutting
 
-            plan = file_splits.plan_file_splits(files, self._slots, numbered=self._numbered)
+            plan = cutting.plan_file_splits(files, self._slots, numbered=self._numbered)
             contents = ()
         if readers := self._find_readers(plan.stamps):
             splits = (*plan.splits, *_unread_splits(plan.unread))

@@ -17,12 +17,12 @@ from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.items.item_splits import item_chunks
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.client.inputs.recognition import table_warnings
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
-from map_reduce.client.inputs.sampling import SampleInput
+from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import Planned
@@ -175,7 +175,7 @@ class _Preview:
 
     def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
-            if isinstance(piece, file_splits.TextBlock):
+            if isinstance(piece, cutting.TextBlock):
                 tell_recognised(self._runner.access, piece.path, describe_guesses(piece.format))
 
     def _split_earlier(self, number: int, earlier: int) -> Iterator[PartItems]:
@@ -244,14 +244,14 @@ def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
         count = min(ROUND_GROWTH * count, PIECES_MAX)
 
 
-def _pieces(data: AnyInput, batch_size: int) -> Iterator[file_splits.TextBlock | Split]:
+def _pieces(data: AnyInput, batch_size: int) -> Iterator[cutting.TextBlock | Split]:
     """Yield an input from its beginning, and read it only as far as it is taken."""
     if isinstance(data, ItemInput):
         yield from item_chunks(replace(data, length=None, multiple=batch_size), slots=1)
     elif isinstance(data, FileInput):
         if data.format.rows.kind:
             table_warnings.warn_of_non_data_rows(data)
-        for block in file_splits.read_file_blocks(data, slots=1, block_bytes=PIECE_BYTES):
+        for block in cutting.read_file_blocks(data, slots=1, block_bytes=PIECE_BYTES):
             yield UnreadFiles((block,)) if isinstance(block, UnreadFile) else block
     else:
         yield from data.splits

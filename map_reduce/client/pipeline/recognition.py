@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.describe import recognise_inputs
 from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.inputs.recognition import recognise_inputs
 from map_reduce.client.pipeline.steps import HELPER
 from map_reduce.execution.pipeline.plan import (
     ApplyReadyMade,

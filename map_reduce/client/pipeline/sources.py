@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.items.item_splits import stable_items
+from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.recognition.named_columns import with_columns
+from map_reduce.client.inputs.recognition import with_columns
 from map_reduce.errors import InputError, shortened
 from map_reduce.files import Files
 from map_reduce.messages import PartItems, Split

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec.structs import replace
 
 from map_reduce.client import seeding
-from map_reduce.client.inputs.line_numbers import uses_key
+from map_reduce.client.inputs.files.line_numbers import uses_key
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import FunctionError

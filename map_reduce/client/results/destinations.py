@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.inputs.files.file_listing import encode_storage_options, local_path
+from map_reduce.client.inputs.finding.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import Destination

@@ -18,7 +18,7 @@ from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.ranges import compare_with_itself
 from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
 from map_reduce.messages.tally import BadRecord
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 
 MapCallable = Callable[[Any, Any], Any]
 

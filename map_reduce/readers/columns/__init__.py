@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from map_reduce.readers.columns.cells import ColumnRecords, WantedCells
 from map_reduce.readers.columns.text import choose_scanner, scan_text
-from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import Lines, PieceAt
 
 
 def read_columns(

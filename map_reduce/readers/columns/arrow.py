@@ -15,8 +15,8 @@ from pyarrow import types
 
 from map_reduce.readers.columns import cells
 from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
-from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
+from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.native import compiled
 
 PLACES_MAX = 38

@@ -17,8 +17,8 @@ from map_reduce.readers.columns.cells import (
     WantedCells,
 )
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import NumberedRecords
+from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.column_names import find_name
 from map_reduce.util.native import compiled, count_line_ends
 from map_reduce.util.native_columns import Scanned

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK
-from map_reduce.readers.lines import Lines, PieceAt
-from map_reduce.readers.windows_text import find_contradiction
+from map_reduce.readers.text.cp1252 import find_contradiction
+from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.native import CompiledCsvParser, compiled, count_line_ends
 
 BATCH_LINES = 1 << 9

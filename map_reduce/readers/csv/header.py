@@ -22,9 +22,9 @@ from map_reduce.readers.csv.dialect import (
 from map_reduce.readers.csv.quotes import swallows_rows, with_doubled_quotes
 from map_reduce.readers.csv.separator import QUOTED_TO_END, SEPARATORS, detect_separator, with_space
 from map_reduce.readers.csv.title import Title, find_title
-from map_reduce.readers.encoding_detection import DETECTION_BYTES
-from map_reduce.readers.line_endings import has_unambiguous_line_end, line_ends
-from map_reduce.readers.lines import Lines, PieceAt, decode_leniently
+from map_reduce.readers.text.encoding import DETECTION_BYTES
+from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
+from map_reduce.readers.text.lines import Lines, PieceAt, decode_leniently
 from map_reduce.util.user_warnings import warn
 
 HEADER_LINES_MAX = 100

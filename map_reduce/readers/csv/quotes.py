@@ -19,8 +19,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.line_endings import line_ends, lines_backwards, quote_finder
-from map_reduce.readers.lines import PieceAt, decode_leniently
+from map_reduce.readers.text.line_endings import line_ends, lines_backwards, quote_finder
+from map_reduce.readers.text.lines import PieceAt, decode_leniently
 
 SHORT_ROWS_MIN = 5
 """Lines with too few cells are weak evidence of rows, so a cell needs at least this many."""

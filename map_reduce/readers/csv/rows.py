@@ -39,11 +39,11 @@ from map_reduce.readers.csv.quotes import (
     swallows_rows,
     with_doubled_quotes,
 )
-from map_reduce.readers.encoding_detection import DETECTION_BYTES
-from map_reduce.readers.line_endings import LineEnds, quote_finder
-from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
-from map_reduce.readers.windows_text import WINDOWS, guess_encoding
+from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
+from map_reduce.readers.text.encoding import DETECTION_BYTES
+from map_reduce.readers.text.line_endings import LineEnds, quote_finder
+from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.user_warnings import warn
 

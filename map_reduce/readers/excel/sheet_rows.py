@@ -17,8 +17,8 @@ from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.csv.title import may_be_data
 from map_reduce.readers.excel.workbooks import Sheet
-from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
+from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.user_warnings import warn
 

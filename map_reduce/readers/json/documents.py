@@ -26,8 +26,8 @@ from map_reduce.readers.json.array import (
     REST_OF_NUMBER,
     ArrayParser,
 )
-from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.text.lines import Lines, PieceAt
 
 LOOK_AHEAD_CHARACTERS = 1 << 20
 """An object that is longer than this is not expected to be the first of many."""

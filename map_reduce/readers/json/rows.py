@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable, bad_record
 
 _IGNORED_PREFIXES = "\ufeff\x1e\0"
 """What can precede a value: byte-order marks in joined files, signs of JSON text sequences, and the

@@ -14,12 +14,12 @@ from typing import Any
 
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
-from map_reduce.readers.lines import Lines, PieceAt, Undecodable
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
 from map_reduce.readers.tables.partition_columns import parse_partition_columns
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
+from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
 from map_reduce.util.column_names import find_name
 
 GROUP_PARTS_MAX = 8

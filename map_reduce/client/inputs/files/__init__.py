@@ -1,1 +1,1 @@
-"""Lists the files of an input, and cuts them into splits."""
+"""Cuts files into splits."""

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING
 from map_reduce.errors import InputChangedError
 from map_reduce.messages import TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.line_endings import LineEnds, line_ends, lines_backwards
 from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.text.line_endings import LineEnds, line_ends, lines_backwards
 from map_reduce.server.configs import processors
 
 if TYPE_CHECKING:

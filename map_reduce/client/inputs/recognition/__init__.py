@@ -1,1 +1,51 @@
-"""Finds out from samples how the files of a job are to be read, and tells the user."""
+"""Finds out before a job how its files are to be read, and tells the user.
+
+:func:`with_columns` turns bare paths into a table (``tables``). :func:`recognise_inputs` looks at
+samples for what no task can tell from its own split (``samples``, ``decimal_marks``). ``notices``,
+``part_notices`` and ``table_warnings`` tell the user. The rules for the kind of a file are in
+``readers/detection/``.
+
+**The recognition of tables is frozen** (decision 0021), because each guess that reads one more file
+misreads another. A new case gets a clear error or an argument, not another rule.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
+from map_reduce.files import Files
+from map_reduce.maps import Fields
+from map_reduce.session.cluster import Session
+
+
+def with_columns(data: Any, names: Sequence[str]) -> Any:
+    """Return the input in a form that has columns of these names, if it consists of paths."""
+    first = data[0] if isinstance(data, list | tuple) and data else data
+    if not (names and isinstance(first, str | os.PathLike | Files)):
+        return data
+    from map_reduce.client.inputs.recognition.tables import as_table  # late: it reads files
+
+    return as_table(data, names)
+
+
+def recognise_inputs(
+    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+) -> tuple[list[AnyInput], Any]:
+    """Return described inputs and their map function, with what samples of the files show.
+    The user is told of it through ``access``."""
+    has_findings = any(
+        one.format.rows.kind == "csv"
+        or (one.found_format and one.format.rows.kind not in KINDS_WITH_PARTS)
+        for one in sources
+        if isinstance(one, FileInput)
+    )
+    needs_mark = type(function) is Fields and function.is_number and not function.decimal
+    if not (has_findings or needs_mark):
+        return [*sources], function
+    from map_reduce.client.inputs.recognition.samples import recognise  # late: few jobs need it
+
+    return recognise(access, sources, function)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 
-from map_reduce.client.inputs.files.file_splits import open_input
+from map_reduce.client.inputs.files.cutting import open_input
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.recognition.notices import describe_format, tell_recognised
 from map_reduce.errors import InputError

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files.file_splits import TextBlock, to_blocks
-from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.files.cutting import TextBlock, to_blocks
+from map_reduce.client.inputs.files.growing import snapshot_file
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
 from map_reduce.client.inputs.recognition.decimal_marks import (
     ColumnSample,
@@ -30,10 +30,10 @@ from map_reduce.client.inputs.recognition.notices import (
 from map_reduce.errors import InputError
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
-from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.record_kind import ConvertedText
 from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
 from map_reduce.readers.storage.local import open_file
+from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
 from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN

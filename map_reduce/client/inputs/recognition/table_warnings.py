@@ -15,14 +15,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_listing import stat_file
-from map_reduce.client.inputs.files.file_splits import TextBlock
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import TextBlock
+from map_reduce.client.inputs.finding.listing import stat_file
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, shortened
 from map_reduce.messages import FileText
-from map_reduce.readers import line_endings
 from map_reduce.readers.storage import local
+from map_reduce.readers.text import line_endings
 from map_reduce.util.user_warnings import warn
 from map_reduce.util.written_numbers import UNKNOWN_VALUE
 
@@ -79,7 +79,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     status = stat_file(path)
     size = status.st_size
     whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, files.format)
-    block = next(file_splits.read_split_blocks(whole, INSPECTED_BYTES), None)
+    block = next(cutting.read_split_blocks(whole, INSPECTED_BYTES), None)
     if block is None:
         return ""
     numbered = [(number, row) for number, row, *_ in block.records(INSPECTED_BYTES)]
@@ -115,11 +115,11 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
 
 def _check_sheet_rows(path: str, files: FileInput) -> str:
     """Return the warning about a row of totals in a small workbook, or ""."""
-    with file_splits.open_input(path, files) as (_, whole, _):
+    with cutting.open_input(path, files) as (_, whole, _):
         if whole.end > WORKBOOK_BYTES_MAX:
             return ""
     block = None
-    for block in file_splits.read_split_blocks(whole, INSPECTED_BYTES):
+    for block in cutting.read_split_blocks(whole, INSPECTED_BYTES):
         if block.start > SHEET_BYTES_MAX:
             return ""
     if block is None:
@@ -195,7 +195,7 @@ def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     with local.open_file(whole.path) as file:
         data = file.read_at(start, INSPECTED_BYTES + 4)
     cut = line_endings.line_ends(block.format).first(data)
-    rows = file_splits.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
+    rows = cutting.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
         len(data)
     )
     return _cells(rows[-1][1]) if rows else []

@@ -28,8 +28,8 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files.file_splits import split_file
-from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.files.cutting import split_file
+from map_reduce.client.inputs.files.growing import snapshot_file
 from map_reduce.client.inputs.files.line_boundaries import THREADS_MAX
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.stable import file_memo
@@ -39,11 +39,11 @@ from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.split_reader import SplitStream, open_split
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
 from map_reduce.readers.storage.unpacking import has_members
+from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.server.configs import processors
 
 FIRST_PART_BYTES = 8 << 20

@@ -12,7 +12,7 @@ import msgspec
 
 from map_reduce.errors import InputEncodingError
 from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.line_endings import WIDE_ENCODINGS, line_ends
+from map_reduce.readers.text.line_endings import WIDE_ENCODINGS, line_ends
 
 DETECTION_BYTES = 1 << 18
 """How many bytes from the beginning of a text are used to detect its line ends."""

@@ -14,9 +14,15 @@ import msgspec
 
 from map_reduce.errors import InputEncodingError
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.line_endings import has_unambiguous_line_end
-from map_reduce.readers.lines import Lines, PieceAt, Undecodable, decode_leniently, readable_text
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.text.line_endings import has_unambiguous_line_end
+from map_reduce.readers.text.lines import (
+    Lines,
+    PieceAt,
+    Undecodable,
+    decode_leniently,
+    readable_text,
+)
 
 
 class SeparatedRecords(RecordKind):

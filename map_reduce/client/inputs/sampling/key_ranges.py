@@ -14,16 +14,16 @@ import contextlib
 import random
 from collections.abc import Sequence
 
-from map_reduce.client.inputs.files import file_splits
+from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
-from map_reduce.client.inputs.reservoir import (
+from map_reduce.client.inputs.sampling.costs import SampleInput
+from map_reduce.client.inputs.sampling.reservoir import (
     BYTES_MAX,
     RECORDS_MAX,
     ItemReservoir,
     SampledRecord,
     pickled_size,
 )
-from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.errors import InputError
 from map_reduce.jobs.scheduling.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.messages import InlineItems, Split, UnreadFiles
@@ -85,7 +85,7 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
     splits: list[Split] = []
     records: list[SampledRecord] = []
     for piece in sample.pieces:
-        if isinstance(piece, file_splits.TextBlock):
+        if isinstance(piece, cutting.TextBlock):
             records += piece.records(BYTES_MAX // POSITIONS_MIN)
         else:
             splits.append(piece)
@@ -97,7 +97,7 @@ def sample_file_lines(files: FileInput) -> tuple[InlineItems]:
     records: list[SampledRecord] = []
     positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
-        for block in file_splits.sample_blocks(files, positions, length):
+        for block in cutting.sample_blocks(files, positions, length):
             records += block.records(length)[:: positions // POSITIONS_MIN]
     return _to_split(_thin_records(records))
 

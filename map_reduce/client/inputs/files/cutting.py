@@ -1,9 +1,10 @@
 """Cuts text files into splits at line ends, with exact line numbers.
 
 A file can be cut without decoding it if the bytes of its line ends never mean anything else
-(``readers/lines.py``). Otherwise, or if the file is compressed, a node that opens the file itself
-gets all of it as one split. For nodes that cannot open it, the text is uncompressed, and re-encoded
-in UTF-8 if it could not be cut. Many small files can share a split if nodes open them themselves.
+(``readers/text/lines.py``). Otherwise, or if the file is compressed, a node that opens the file
+itself gets all of it as one split. For nodes that cannot open it, the text is uncompressed, and
+re-encoded in UTF-8 if it could not be cut. Many small files can share a split if nodes open them
+themselves.
 
 To cut a file into several splits, its lines have to be counted: a pass of a tenth to a quarter of a
 second per gigabyte and processor. A file that is one split needs no pass.
@@ -18,17 +19,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.files.grouping import group_small_files
+from map_reduce.client.inputs.files.growing import snapshot_file
 from map_reduce.client.inputs.files.line_boundaries import line_cuts, line_starts, record_starts
-from map_reduce.client.inputs.files.small_files import group_small_files
-from map_reduce.client.inputs.items.item_splits import tapered_shares
+from map_reduce.client.inputs.items.chunking import tapered_shares
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
-from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.kinds import detect_format, get_record_kind
-from map_reduce.readers.line_endings import line_ends
-from map_reduce.readers.lines import Lines, Undecodable
 from map_reduce.readers.split_reader import (
     Text,
     open_split,
@@ -38,6 +36,9 @@ from map_reduce.readers.split_reader import (
 )
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.unpacking import detect_packing
+from map_reduce.readers.text.encoding import DETECTION_BYTES
+from map_reduce.readers.text.line_endings import line_ends
+from map_reduce.readers.text.lines import Lines, Undecodable
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
@@ -293,7 +294,7 @@ def _split_by_scanning(
 def _combine_small_files(
     texts: list[FileText], split_bytes: int, slots: int
 ) -> tuple[FileText | FileTexts, ...]:
-    """Return the splits; neighbouring whole files share one, as ``small_files.py`` explains."""
+    """Return the splits; neighbouring whole files share one, as ``grouping.py`` explains."""
     sizes = [text.end - text.start for text in texts]
     run_ends: list[int] = []
     for (whole, _), run in itertools.groupby(

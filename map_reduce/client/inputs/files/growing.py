@@ -10,11 +10,11 @@ import os
 import signal
 
 from map_reduce.messages import FileStamp, FileText, TextFormat
-from map_reduce.readers.encoding_detection import DETECTION_BYTES, detect_encoding
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.storage.local import OpenFile, read_tail, tail_checksum, unreadable_error
 from map_reduce.readers.storage.unpacking import detect_packing
+from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
+from map_reduce.readers.text.line_endings import line_ends
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
 
 def _with_guessed_encoding(path: str, file: OpenFile, format: TextFormat, size: int) -> TextFormat:
     """Look beyond the first bytes, which are all that a reader sees before it begins."""
-    from map_reduce.readers.windows_text import guess_file_encoding  # late: only for CSV
+    from map_reduce.readers.text.cp1252 import guess_file_encoding  # late: only for CSV
 
     first = file.read_at(0, DETECTION_BYTES)
     if detect_packing(first, path):

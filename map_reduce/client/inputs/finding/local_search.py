@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from map_reduce.client.inputs.finding import patterns
 from map_reduce.errors import (
     InputMissingError,
     shortened,
 )
-from map_reduce.client.inputs.finding import patterns
 from map_reduce.readers.storage import local
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
@@ -54,6 +55,23 @@ def expand_pattern(path: str) -> list[str]:
         outcome = "only temporary files" if notes else "only directories" if matched else "no file"
         raise InputMissingError(f"the pattern {quoted} matches {outcome}{where}")
     return files
+
+
+def list_saved_parts(folder: str) -> list[str]:
+    """Return the files of a folder if all are parts of a complete ``save``, in their order."""
+    names = (list_folder(folder) if os.path.isdir(folder) else None) or []
+    if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
+        return []
+    names.sort(key=lambda name: (len(name), name))
+    return [os.path.join(folder, name) for name in names]
+
+
+def list_folder(folder: str) -> list[str] | None:
+    """Return the names in a folder, or None if it cannot be listed."""
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return None
 
 
 def _exists(path: str) -> bool:

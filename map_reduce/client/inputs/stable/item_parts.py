@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
-from map_reduce.client.inputs.items.item_splits import (
+from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
     batch_reader,
     pickle_chunks,
@@ -30,7 +30,7 @@ CHUNKS_PER_DOUBLING = 32
 def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:
     """Yield the items in order, in pickled chunks.
 
-    Raises as :func:`~map_reduce.client.inputs.items.item_splits.item_chunks`.
+    Raises as :func:`~map_reduce.client.inputs.items.chunking.item_chunks`.
     """
     take = batch_reader(items)
     size = smallest = items_per_chunk + -items_per_chunk % items.multiple

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import InputEncodingError, InputError, InputUnreadableError, shortened
 from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.encoding_detection import encoding_advice
-from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.text.encoding import encoding_advice
+from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.util.native import lines_of, split_lines
 
 PieceAt = tuple[bytes, int]
@@ -133,7 +133,7 @@ class Lines:
             ended = data.endswith(self.ends.mark)
             return split_lines(self._decoder.decode(data, final=not ended))
         if self.format.rows.guesses_encoding:
-            from map_reduce.readers.windows_text import find_contradiction  # late: only for CSV
+            from map_reduce.readers.text.cp1252 import find_contradiction  # late: only for CSV
 
             if error := find_contradiction(data, self.format):
                 raise error

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.inputs.items.item_splits import stable_items
+from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.readers.frames import DataFrameRows
 

@@ -3,7 +3,7 @@
 The sample is the beginning of a few evenly spaced splits, or of the small files that share one:
 whole lines, or neighbouring items. So it has the same neighbours as a split, and shows
 differences between the parts of an input. It misses order or clusters that are shorter than the
-distance between two pieces. Sorting jobs sample single records instead (``key_sampling.py``).
+distance between two pieces. Sorting jobs sample single records instead (``key_ranges.py``).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.items.item_splits import (
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
     TASKS_PER_SLOT,
     stable_items,
@@ -24,12 +24,13 @@ from map_reduce.client.inputs.items.item_splits import (
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
-from map_reduce.readers import kinds, lines
+from map_reduce.readers import kinds
 from map_reduce.readers.frames import DataFrameRows
+from map_reduce.readers.text import lines
 from map_reduce.shipping.items import pickle_items
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.files.file_splits import TextBlock
+    from map_reduce.client.inputs.files.cutting import TextBlock
 
 
 PIECES = 8
@@ -112,7 +113,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         raise InputTypeError(
             f"a sample from the pipe {source.pipes[0]} would be missing in the job; pass files"
         )
-    plan = file_splits.plan_file_splits(source, slots)
+    plan = cutting.plan_file_splits(source, slots)
     texts = list(plan.texts())
     wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
     size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
@@ -144,7 +145,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
 def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     """Return whole lines from the beginning of a split, and their size in the file; None if there
     are none."""
-    blocks = file_splits.read_split_blocks(split, size)
+    blocks = cutting.read_split_blocks(split, size)
     block = next(blocks, None)
     if block is None:
         return None

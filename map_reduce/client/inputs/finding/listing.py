@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import glob
 import os
-import re
 import stat
 import urllib.parse
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files.globbing import (
-    expand_pattern,
-    glob_files,
-    unique_files,
-    warn_of_links,
-)
+from map_reduce.client.inputs.finding.local_search import expand_pattern, list_saved_parts
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -42,9 +35,6 @@ if TYPE_CHECKING:
 
 WARNINGS_MAX = 3
 """The number of warnings about the files of one address."""
-
-_CHOSEN_KINDS = ("csv", "json", "array", "detected", "grouped", "separated")
-"""The kinds of records for which a README would pass as data."""
 
 
 def stat_file(path: str) -> os.stat_result:
@@ -133,6 +123,7 @@ def list_files(
         raise errors[0]
     stored = remote_files.stored
     if readers_kinds.get_record_kind(format).is_table:
+        from map_reduce.client.inputs.finding import table_folders  # late: few jobs need them
         from map_reduce.readers.tables.partition_columns import find_text_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
@@ -154,13 +145,11 @@ class _PathMatches(msgspec.Struct, frozen=True):
 
 def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
     """Leave out the files of a pattern that are of another kind."""
-    if len(group.files) < 2 or kind not in _CHOSEN_KINDS:
+    if len(group.files) < 2 or not kind:
         return group
-    from map_reduce.client.inputs.files.pattern_choice import (
-        choose_matches,  # late: few jobs need it
-    )
+    from map_reduce.client.inputs.finding import pattern_choice  # late: lines do not need it
 
-    return replace(group, files=choose_matches(group.path, group.files, kind))
+    return replace(group, files=pattern_choice.choose_matches(group.path, group.files, kind))
 
 
 def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:
@@ -195,66 +184,18 @@ def _match_local(path: str, format: TextFormat) -> _PathMatches:
     table, as Spark and Dask save it."""
     folder = os.path.expanduser(path)
     is_table = readers_kinds.get_record_kind(format).is_table
-    if is_table and os.path.isdir(folder):
-        return _PathMatches(path, _list_table_folder(folder), is_listed=True)
-    if parts := _list_saved_parts(folder):
+    if is_table:
+        from map_reduce.client.inputs.finding import local_tables  # late: few jobs need it
+
+        if os.path.isdir(folder):
+            return _PathMatches(path, local_tables.list_table_folder(folder), is_listed=True)
+    if parts := list_saved_parts(folder):
         return _PathMatches(path, parts, is_listed=True)
     files = expand_pattern(path)
     is_listed = files not in ([path], [folder])
     if is_table and is_listed:
-        files = [file for file in files if os.path.basename(file) not in table_folders.SUMMARIES]
-        _refuse_versioned_tables(files)
-        if not files:
-            raise InputMissingError(f"the pattern {path!r} matches no file with rows")
+        files = local_tables.choose_table_files(path, files)
     return _PathMatches(path, files, is_listed)
-
-
-def _list_saved_parts(folder: str) -> list[str]:
-    """Return the files of a folder if all are parts of a complete ``save``, in their order."""
-    names = (_list_folder(folder) if os.path.isdir(folder) else None) or []
-    if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
-        return []
-    names.sort(key=lambda name: (len(name), name))
-    return [os.path.join(folder, name) for name in names]
-
-
-def _list_table_folder(folder: str) -> list[str]:
-    """Return the files of the table in a local folder."""
-    links: list[str] = []
-    files = unique_files(sorted(glob_files(os.path.join(glob.escape(folder), "**"), links)))
-    warn_of_links(os.path.join(folder, "**"), links)
-    notes: list[str] = []
-    files = table_folders.table_files(folder, files, lambda paths: map(_read_magic, paths), notes)
-    _refuse_versioned_tables(files)
-    for note in notes:
-        warn(note)
-    return files
-
-
-def _read_magic(path: str) -> bytes | None:
-    try:
-        with local.open_file(path) as file:
-            return file.read_at(0, table_folders.MAGIC_BYTES)
-    except (InputError, OSError):
-        return None
-
-
-def _refuse_versioned_tables(files: list[str]) -> None:
-    """Check the folders above the files, also where links lead."""
-    real = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, files))}
-    paths = [os.path.join(real[folder], name) for folder, name in map(os.path.split, files)]
-    table_folders.refuse_versioned_tables(
-        [*paths, *map(os.path.realpath, filter(os.path.islink, files))],
-        lambda folders: map(_list_folder, folders),
-        lambda logs: (Path(log).read_bytes() for log in logs),
-    )
-
-
-def _list_folder(folder: str) -> list[str] | None:
-    try:
-        return os.listdir(folder)
-    except OSError:
-        return None
 
 
 def _display_name(path: str) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from map_reduce.client.inputs.files.file_splits import FilePlan, TextBlock
+from map_reduce.client.inputs.files.cutting import FilePlan, TextBlock
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values, place_of
 from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
@@ -49,7 +49,7 @@ class _Part(NamedTuple):
 def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent | None, ...]]:
     """Cut the files into splits, and return these with their contents.
 
-    Raises as :func:`~map_reduce.client.inputs.files.file_splits.plan_file_splits`.
+    Raises as :func:`~map_reduce.client.inputs.files.cutting.plan_file_splits`.
     """
     parts: list[_Part] = []
     stamps: dict[str, FileStamp] = {}

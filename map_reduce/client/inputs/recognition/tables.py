@@ -14,14 +14,14 @@ from itertools import islice
 from typing import Any
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.file_splits import open_input
+from map_reduce.client.inputs.files.cutting import open_input
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.files import INPUT_FORMATS, Files, Parquet, TableOfAnyKind
 from map_reduce.readers.detection.contents import format_of_binary, format_of_files, format_of_text
 from map_reduce.readers.detection.names import format_of_name
-from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.split_reader import read_text_streams
+from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.util.user_warnings import no_warnings
 
 

@@ -1,0 +1,1 @@
+"""Decodes text, and divides it into lines or longer records."""
