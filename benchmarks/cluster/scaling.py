@@ -27,7 +27,7 @@ from map_reduce import ServerInterface
 from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start
 from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots
 from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.scheduler import JobScheduler, SchedulerLimits
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -44,10 +44,10 @@ from map_reduce.messages import (
     Request,
     Running,
     StartAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import map_output
-from map_reduce.messages.timeouts import TASKS_SILENT_S
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport import wire
 
@@ -137,7 +137,7 @@ class Measured:
         self.nodes = nodes_of(nodes)
         self.spec = spec_of(tasks, nodes)
         self.scheduler = JobScheduler(
-            self.spec, epoch=1, attempts_max=3, node_silence_s_max=TASKS_SILENT_S, now_s=0.0
+            self.spec, limits=SchedulerLimits(attempts_max=3), epoch=1, now_s=0.0
         )
         self.message_bytes_max = 0
         self.finished = False
@@ -182,7 +182,13 @@ class Measured:
     def _order(self, start: Start) -> list[SchedulerEffect]:
         """Send an order, and report that the attempt has begun and ended."""
         order = StartAttempt(
-            start.attempt, 1, ME.address, self.spec.functions, start.work, 60.0, start.careful
+            start.attempt,
+            1,
+            ME.address,
+            self.spec.functions,
+            start.work,
+            TaskRules(timeout_s=60.0),
+            start.careful,
         )
         size = len(wire.encode_request(Request("cluster", ME, OrderAttempts((order,)))))
         self.message_bytes_max = max(self.message_bytes_max, size)

@@ -94,7 +94,7 @@ def task_label(line: WrittenLine) -> str:
         return {"load": "import"}.get(line.phase, line.phase)
     phase = "task" if line.phase == "whole" else line.phase
     part = f" from {line.first}" if line.first else ""
-    stage = f"stage {line.stage}, " if line.stage and not line.hides_stage else ""
+    stage = f"stage {line.stage_label}, " if line.stage_label else ""
     return f"{stage}{phase} {line.task}{part}"
 
 

@@ -132,7 +132,7 @@ def run_attempt(
     """
     attempt = order.shown_attempt
     tracker.window = create_window(order.work)
-    advice = memory_advice(order.memory_mb_max)
+    advice = memory_advice(order.rules.memory_mb_max)
     try:
         with (
             _rare_garbage_collection(),
@@ -144,7 +144,7 @@ def run_attempt(
         ):
             functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)
-            gauge = gauge or MemoryGauge(spill_threshold(order.memory_mb_max, slots=1))
+            gauge = gauge or MemoryGauge(spill_threshold(order.rules.memory_mb_max, slots=1))
             if functions.growth_bytes_max is not None:
                 gauge.limit_growth(functions.growth_bytes_max)
             return _Attempt(order, local, output, tracker, functions, counters, gauge, small).run()

@@ -139,12 +139,12 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
     if known_secrets():  # a failure needs this module, and can leave no file or memory to import it
         import_module("map_reduce.util.secret_values")
     if pickled is None:
-        return load_functions(order.functions.inline, order.memory_mb_max)
+        return load_functions(order.functions.inline, order.rules.memory_mb_max)
     if isinstance(pickled, memoryview):
         data, own_buffers = buffers.unpack(pickled)
-        return load_functions(data, order.memory_mb_max, own_buffers)
+        return load_functions(data, order.rules.memory_mb_max, own_buffers)
     with open(pickled, "rb") as file:  # so that large data is in memory only once
-        return load_functions(file, order.memory_mb_max)
+        return load_functions(file, order.rules.memory_mb_max)
 
 
 def assemble_functions(

@@ -7,9 +7,7 @@ import msgspec
 from map_reduce.messages.base import (
     ClientRequest,
     Count,
-    MebiBytes,
     NodeRequest,
-    Priority,
     Response,
     Seconds,
 )
@@ -19,7 +17,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, Split
 from map_reduce.messages.stages import StagePlan, StageProgress
 from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import Failure, Functions, OutputPart, WrittenLine
+from map_reduce.messages.work import Failure, Functions, OutputPart, TaskRules, WrittenLine
 
 SPEC_BYTES_MAX = 64 << 20
 """Limit for an encoded specification. Nodes hold a job's splits in memory, which takes about ten
@@ -85,29 +83,6 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     calls_reused: int = 0  # and how many of their results were in it
     calls_started: int = 0  # of functions with a concurrency, a rate or retries
     calls_retried: int = 0
-
-
-class TaskRules(msgspec.Struct, frozen=True, array_like=True):
-    """A job's settings for its tasks (``map_reduce.Options``, as data).
-
-    If ``skips`` is true, bad records can be left out: up to ``skips_max`` records and keys together
-    or, if that is negative, up to ``skips_share_max`` of the records and of the keys. ``timeout_s``
-    0.0, ``result_ttl_s`` 0.0 and ``backups`` None: the cluster's settings. ``memory_mb_max`` 0:
-    only the node's limit.
-    """
-
-    skips: bool = False
-    skips_max: int = -1
-    skips_share_max: float = 0.0
-    timeout_s: Seconds = 0.0
-    memory_mb_max: MebiBytes = 0
-    backups: bool | None = None
-    priority: Priority = 1.0
-    result_ttl_s: Seconds = 0.0
-    profile: bool = False
-    workers_per_node: Count = 0  # 0: no limit
-    gpus_per_worker: Count = 0
-    avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

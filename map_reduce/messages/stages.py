@@ -65,13 +65,21 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         slots: the size of the cluster at the submission. The partitions of each stage follow from
             it, so that all masters choose the same.
         is_hidden: it is an ordinary job, whose three stages read its input, call map, and reduce.
-            Its progress lists no stages.
+            Only this class reads the field: others ask for labels.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
     source_ends: tuple[Count, ...]
     slots: Count
     is_hidden: bool = False
+
+    def label(self, number: int) -> int:
+        """Return the number under which people see a stage, or 0 if they see only the job."""
+        return 0 if self.is_hidden else number
+
+    def labelled_stages(self) -> list[Stage]:
+        """Return the stages that the job's progress lists."""
+        return [stage for number, stage in enumerate(self.stages, 1) if self.label(number)]
 
 
 class StageProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -8,7 +8,7 @@ import msgspec
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
 
@@ -131,7 +131,7 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     is_output: bool  # on standard output
     raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
     stage: int = 0
-    hides_stage: bool = False
+    stage_label: Count = 0  # as in ``StartAttempt``
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
@@ -266,14 +266,39 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_
         return f"{stage}{self.phase} task {self.task}{part}, attempt {self.number + 1}"
 
 
+class TaskRules(msgspec.Struct, frozen=True, array_like=True):
+    """A job's settings for its tasks (``map_reduce.Options``, as data).
+
+    If ``skips`` is true, bad records can be left out: up to ``skips_max`` records and keys together
+    or, if that is negative, up to ``skips_share_max`` of the records and of the keys. ``timeout_s``
+    0.0, ``result_ttl_s`` 0.0 and ``backups`` None: the cluster's settings. ``memory_mb_max`` 0:
+    only the node's limit. ``priority``: the job's share of a node's slots, relative to other jobs.
+    ``profile``: measure which of the user's functions take the time.
+
+    They are stored in the job's specification, so the order of these fields is a format.
+    """
+
+    skips: bool = False
+    skips_max: int = -1
+    skips_share_max: float = 0.0
+    timeout_s: Seconds = 0.0
+    memory_mb_max: MebiBytes = 0
+    backups: bool | None = None
+    priority: Priority = 1.0
+    result_ttl_s: Seconds = 0.0
+    profile: bool = False
+    workers_per_node: Count = 0  # 0: no limit
+    gpus_per_worker: Count = 0
+    avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
+
+
 class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Run this attempt. -> Done (accepted now or earlier), Queued, Busy (no room), No
 
     ``careful``: note each record before it is mapped, so that a record that kills the process can
     be named. ``epoch`` is the master's; a node refuses lower ones than it has seen. ``skipping``:
-    set if bad records can be left out. ``memory_mb_max`` 0: only the node's limit. ``priority``:
-    the job's share of the node's slots, relative to other jobs. ``profile``: measure which of the
-    user's functions take the time.
+    set if bad records can be left out. ``rules``: the job's, always with a ``timeout_s``.
+    ``stage_label``: the number under which people see the attempt's stage; 0 if there is none.
     """
 
     attempt: AttemptId
@@ -281,21 +306,16 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     master: Address
     functions: Functions
     work: Work
-    timeout_s: Seconds
+    rules: TaskRules
     careful: bool
     skipping: Skipping | None = None
-    memory_mb_max: MebiBytes = 0
-    priority: Priority = 1.0
-    profile: bool = False
     side_inputs: tuple[SideInput, ...] = ()
-    workers_per_node: Count = 0  # 0: no limit
-    gpus_per_worker: Count = 0
-    hides_stage: bool = False  # see ``StagePlan.is_hidden``
+    stage_label: Count = 0
 
     @property
     def shown_attempt(self) -> AttemptId:
         """The attempt as messages name it."""
-        return msgspec.structs.replace(self.attempt, stage=0) if self.hides_stage else self.attempt
+        return msgspec.structs.replace(self.attempt, stage=self.stage_label)
 
 
 class Counts(msgspec.Struct, frozen=True, array_like=True):

@@ -57,6 +57,7 @@ from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
     AcceptNodes,
     CheckFiles,
@@ -89,7 +90,6 @@ from map_reduce.messages.timeouts import (
     ALLOWANCE_LEASE_S,
     ITSELF_S_MAX,
     JOB_UNKNOWN_S,
-    TASKS_SILENT_S,
 )
 from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
@@ -422,18 +422,19 @@ class Node:
             ),
             lease_s=cluster.lease_s,
             leases=LeasePolicy(cluster.lease_s, lambda: self._lateness.allowance_s),
-            attempts_max=cluster.attempts_max,
-            task_timeout_s=cluster.task_timeout_s_max,
-            backups=bool(cluster.backups),
-            node_silence_s_max=TASKS_SILENT_S,
+            limits=SchedulerLimits(
+                attempts_max=cluster.attempts_max,
+                timeout_s=cluster.task_timeout_s_max,
+                backups=bool(cluster.backups),
+                allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
+                reaches_attempts=self._remote_workers is None,
+            ),
             changes=self.changes,
             note_past=self.history.note,
             final_value=partial(final_value, self.history, self._own),
             ended=self._done.job_ended,
             has_free_slot=lambda: self._pool.busy() < self._pool.slots,
             store_stage=partial(store_stage, self.cache, self.blocks, scratch.path),
-            allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
-            reaches_attempts=self._remote_workers is None,
         )
         self._masters = MasterRegistry(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)

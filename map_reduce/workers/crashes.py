@@ -57,9 +57,11 @@ def describe_timeout(
     A record that took half of the time is surely the cause. Otherwise the last record may just have
     been the last.
     """
-    summary = f"still running after {order.timeout_s:g} s, so it was stopped"
+    summary = f"still running after {order.rules.timeout_s:g} s, so it was stopped"
     trace_entry = position.trace_entry
-    slow_record = trace_entry is not None and now_s - trace_entry.begun_s >= order.timeout_s / 2
+    slow_record = (
+        trace_entry is not None and now_s - trace_entry.begun_s >= order.rules.timeout_s / 2
+    )
     suspect = (
         position.suspect(summary, TaskTimeoutError.__name__, sure=True) if slow_record else None
     )

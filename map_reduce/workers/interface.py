@@ -125,7 +125,7 @@ class Assignment(msgspec.Struct, eq=False):
         if isinstance(self.order.work, CheckWork | SampleWork):
             self.is_check, job_id = True, names.checked_job(job_id)
         functions = self.order.functions
-        limits = self.order.workers_per_node, self.order.gpus_per_worker
+        limits = self.order.rules.workers_per_node, self.order.rules.gpus_per_worker
         self.job = JobKey(job_id, functions.digest, functions.imports, *limits)
 
     @property

@@ -93,8 +93,8 @@ def _check_tasks(scheduler: JobScheduler) -> None:
         assert committed == (task.winner is not None) == (task_output is not None), (
             f"{name}: no output"
         )
-        assert len(task.endings) <= scheduler.attempts_max, f"{name} was tried too often"
-        assert task.losses <= scheduler.losses_max or scheduler.ending, f"{name}: livelock"
+        assert len(task.endings) <= scheduler.limits.attempts_max, f"{name} was tried too often"
+        assert task.losses <= scheduler.limits.losses_max or scheduler.ending, f"{name}: livelock"
     maps = [*ledger.map_tasks()]
     assert ledger.maps_total == len(maps), "maps_total is miscounted"
     assert ledger.maps_missing == _missing(maps), "maps_missing is miscounted"
@@ -175,7 +175,7 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
     if not (ledger.maps_missing or commits.maps_written):
         assert commits.in_flight, "tasks wait for a batch that nobody writes"
         return
-    if ledger.maps_total * scheduler.nodes.slots_total >= scheduler.sources_per_event_max:
+    if ledger.maps_total * scheduler.nodes.slots_total >= scheduler.limits.sources_per_event_max:
         return
     if scheduler.calls is not None and scheduler.calls.shares.is_limited:
         return  # tasks also wait for shares of the limits

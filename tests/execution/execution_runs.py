@@ -32,6 +32,7 @@ from map_reduce.messages import (
     Source,
     Split,
     StartAttempt,
+    TaskRules,
     WholeWork,
     Work,
 )
@@ -65,7 +66,9 @@ def order_for(
 ) -> StartAttempt:
     attempt = AttemptId("job", PHASES.get(type(work), "check"), task, 0)
     functions = Functions(b"", None, b"")
-    return StartAttempt(attempt, 1, NODE, functions, work, 60.0, careful, skipping)
+    return StartAttempt(
+        attempt, 1, NODE, functions, work, TaskRules(timeout_s=60.0), careful, skipping
+    )
 
 
 def items_split(items: list[Any], first_index: int = 0, keyed: bool = False) -> InlineItems:

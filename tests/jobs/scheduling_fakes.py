@@ -25,7 +25,7 @@ from map_reduce.jobs.scheduling.events import (
     Tick,
 )
 from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.scheduler import JobScheduler, SchedulerLimits
 from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
     AttemptEnded,
@@ -115,7 +115,10 @@ def scheduler_of(spec: JobSpec, epoch: int = 1, now_s: float = 0.0, **settings: 
         "unlisted_s_max": UNLISTED_S_MAX,
         **settings,
     }
-    return JobScheduler(spec, epoch=epoch, now_s=now_s, **bounds)
+    limits = SchedulerLimits(
+        **{n: bounds.pop(n) for n in {*bounds} & {*SchedulerLimits.__struct_fields__}}
+    )
+    return JobScheduler(spec, limits=limits, epoch=epoch, now_s=now_s, **bounds)
 
 
 RECORDS = 10

@@ -10,14 +10,24 @@ from map_reduce.jobs.executor.admission import (
 )
 from map_reduce.jobs.executor.kept_outcomes import NO_FUNCTIONS
 from map_reduce.jobs.executor.state import ExecutorState
-from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, Rest, StartAttempt
+from map_reduce.messages import (
+    AttemptId,
+    CheckWork,
+    Counts,
+    MapOutput,
+    Rest,
+    StartAttempt,
+    TaskRules,
+)
 
 ME = member(1)
 
 
 def order(job, task=0):
     attempt = AttemptId(str(job), "map", task, 0)
-    return StartAttempt(attempt, 1, ME.address, NO_FUNCTIONS, CheckWork(), 1.0, False)
+    return StartAttempt(
+        attempt, 1, ME.address, NO_FUNCTIONS, CheckWork(), TaskRules(timeout_s=1.0), False
+    )
 
 
 class Node:

@@ -56,6 +56,7 @@ from map_reduce.messages import (
     Source,
     StartAttempt,
     StopAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.driver import ThreadDriver
@@ -218,7 +219,7 @@ def order(task=0, number=0, epoch=1, work=None):
         master=MASTER,
         functions=Functions(b"f", None, b"d"),
         work=work or CheckWork(),
-        timeout_s=9,
+        rules=TaskRules(timeout_s=9),
         careful=False,
     )
 

@@ -16,6 +16,7 @@ from map_reduce.messages import (
     No,
     RoomAgain,
     StartAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import TASKS_SILENT_S
@@ -42,9 +43,8 @@ def order(task=0, epoch=1, master=FIRST, job="job", priority=1.0):
         master=master,
         functions=Functions(b"", None, b""),
         work=CheckWork(),
-        timeout_s=1,
+        rules=TaskRules(timeout_s=1, priority=priority),
         careful=False,
-        priority=priority,
     )
 
 

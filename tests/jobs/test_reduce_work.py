@@ -13,6 +13,7 @@ from map_reduce.messages import (
     Request,
     Source,
     StartAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import map_output
@@ -53,7 +54,9 @@ def test_the_outputs_of_a_hundred_thousand_map_tasks_fit_a_message():
     ]
     work = ReduceWork.of(0, 1, 167, sources)
     attempt = AttemptId(job_id, "reduce", 0, 0)
-    order = StartAttempt(attempt, 1, nodes[0], Functions(b"", None, b""), work, 60.0, False)
+    order = StartAttempt(
+        attempt, 1, nodes[0], Functions(b"", None, b""), work, TaskRules(timeout_s=60.0), False
+    )
     data = encode_request(Request("cluster", Member(nodes[0], 1), OrderAttempts((order,))))
     assert len(data) < 0.75 * MESSAGE_BYTES_MAX
     message = decode_request(data).body

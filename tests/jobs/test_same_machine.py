@@ -30,6 +30,7 @@ from map_reduce.messages import (
     Request,
     Source,
     StartAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport.peers import Peers
@@ -88,7 +89,7 @@ class TwoNodes:
             master=self.address,
             functions=Functions(b"", None, b""),
             work=ReduceWork.of(0, 1, 1, sources),
-            timeout_s=60.0,
+            rules=TaskRules(timeout_s=60.0),
             careful=False,
         )
         return self._shuffling.fetch(order, order.work, self._made)

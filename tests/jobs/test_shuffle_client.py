@@ -42,6 +42,7 @@ from map_reduce.messages import (
     Request,
     Source,
     StartAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport.peers import Peers
@@ -215,7 +216,7 @@ def order_of(sources, task=0):
         master=ME.address,
         functions=Functions(b"", None, b""),
         work=ReduceWork.of(0, 1, 1, sources),
-        timeout_s=60.0,
+        rules=TaskRules(timeout_s=60.0),
         careful=False,
     )
 

@@ -17,6 +17,7 @@ from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
 from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
 from map_reduce.messages import (
     BlockRef,
@@ -92,10 +93,7 @@ class World:
             driver=self,
             lease_s=LEASE_S,
             leases=LeasePolicy(LEASE_S),
-            attempts_max=3,
-            task_timeout_s=60.0,
-            backups=False,
-            node_silence_s_max=10.0,
+            limits=SchedulerLimits(attempts_max=3),
             changes=ChangeListeners(),
             note_past=self.past.append,
             final_value=lambda job_id: self.final,

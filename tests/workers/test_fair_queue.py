@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.messages import AttemptId, CheckWork, Functions, StartAttempt
+from map_reduce.messages import AttemptId, CheckWork, Functions, StartAttempt, TaskRules
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment, JobKey
@@ -32,9 +32,8 @@ class Slots:
                 master=Address("m", 1),
                 functions=Functions(b"", None, b""),
                 work=CheckWork(),
-                timeout_s=1,
+                rules=TaskRules(timeout_s=1, priority=priority),
                 careful=False,
-                priority=priority,
             )
             self.queue.put(
                 Assignment(order, LocalInput(), lambda outcome, path: None, number=number)

@@ -37,10 +37,11 @@ class Node:
         self.preemptions, self.slot_s, self.changes = Counter(), Counter(), 0
         self.numbers = itertools.count()
 
-    def add(self, job, task_s=math.inf, tasks=None, is_divisible=True, **fields):
+    def add(self, job, task_s=math.inf, tasks=None, is_divisible=True, **options):
         work = msgspec.structs.replace(ORDER.work, patience_s=1.0 if is_divisible else math.inf)
         attempt = msgspec.structs.replace(ORDER.attempt, job_id=job)
-        wanted = msgspec.structs.replace(ORDER, attempt=attempt, work=work, **fields)
+        rules = msgspec.structs.replace(ORDER.rules, **options)
+        wanted = msgspec.structs.replace(ORDER, attempt=attempt, work=work, rules=rules)
         self.task_s[job] = task_s
         self.arriving += [wanted] * (tasks or self.slots + 1)
 

@@ -29,6 +29,7 @@ from map_reduce.messages import (
     Outcome,
     ReduceOutput,
     StartAttempt,
+    TaskRules,
     WholeWork,
     Work,
 )
@@ -109,7 +110,7 @@ def order(
         master=Address("127.0.0.1", 4711),
         functions=functions or functions_of(map, reduce),
         work=work,
-        timeout_s=timeout_s,
+        rules=TaskRules(timeout_s=timeout_s),
         careful=careful,
     )
 

@@ -149,7 +149,7 @@ class AttemptCalls:
         rules = DispatchRules(
             self._calls.allowance,
             records=(end or 0) - work.first,
-            timeout_s=order.timeout_s,
+            timeout_s=order.rules.timeout_s,
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )

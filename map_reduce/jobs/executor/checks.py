@@ -30,6 +30,7 @@ from map_reduce.messages import (
     Outcome,
     Sampled,
     StartAttempt,
+    TaskRules,
     WrittenLine,
     names,
 )
@@ -116,9 +117,8 @@ class FunctionChecker:
             master=self._me.member.address,
             functions=message.functions,
             work=CheckWork() if sample is None else sample,
-            timeout_s=CHECK_TIMEOUT_S,
+            rules=TaskRules(timeout_s=CHECK_TIMEOUT_S, workers_per_node=message.workers_per_node),
             careful=False,
-            workers_per_node=message.workers_per_node,
         )
         self._driver.start(ThreadGroup.CHECKERS, self._run(order))
         return Done()

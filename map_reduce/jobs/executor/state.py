@@ -148,7 +148,7 @@ class ExecutorState:
         self._invited.discard(order.attempt.job_id)
         is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
         if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
-            refused = _RefusedJob(self._now_s(), order.priority)
+            refused = _RefusedJob(self._now_s(), order.rules.priority)
             self._refused.setdefault(order.attempt.job_id, refused)
             return Busy(), False
         self._admission.admit(order.attempt.job_id, self._now_s())

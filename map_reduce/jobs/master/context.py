@@ -12,12 +12,11 @@ from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, send_end_job
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.scheduler import JobScheduler, SchedulerLimits
 from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.messages import DeleteStageData, EndJob, Order, PastJob
 from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import AnswerCallback
 from map_reduce.transport.threads import run_logging_errors
@@ -70,10 +69,7 @@ class MasterContext(msgspec.Struct, frozen=True):
         driver: runs the steps of masters and the watcher.
         lease_s: how long to wait for a silent master if no node is busy.
         leases: chooses the length of this node's leases.
-        attempts_max: see ClusterConfig.
-        task_timeout_s: the time limit of attempts if their job sets none.
-        backups: whether to start lagging tasks a second time if their job does not say.
-        node_silence_s_max: after this time without a heartbeat, a node's attempts are lost.
+        limits: those of each job's scheduler.
         changes: notified when a job gets its master here, and when it ends.
         scheduler: creates the scheduler of each job.
         note_past: adds an ended job to the history; returns the line for other nodes.
@@ -81,9 +77,6 @@ class MasterContext(msgspec.Struct, frozen=True):
         ended: called with the last phase of each job whose master is here.
         has_free_slot: whether this node could begin a task now.
         store_stage: stores a stage of a pipeline in the cache. It can take long.
-        allowance_lease_s: how long an attempt can use its share of the limits for calls without a
-            renewal; infinite in a script, which can keep the node's threads from running.
-        reaches_attempts: whether a running attempt can be told a new share; not on an engine.
     """
 
     me: LocalPeer
@@ -94,10 +87,7 @@ class MasterContext(msgspec.Struct, frozen=True):
     driver: Driver
     lease_s: float
     leases: LeasePolicy
-    attempts_max: int
-    task_timeout_s: float
-    backups: bool
-    node_silence_s_max: float
+    limits: SchedulerLimits
     changes: ChangeListeners
     scheduler: Callable[..., JobScheduler] = JobScheduler
     note_past: Callable[[PastJob], bytes] = lambda job: b""
@@ -105,8 +95,6 @@ class MasterContext(msgspec.Struct, frozen=True):
     ended: Callable[[str], object] = lambda phase: None
     has_free_slot: Callable[[], bool] = lambda: False
     store_stage: Callable[[EndedStage], None] = lambda stage: None
-    allowance_lease_s: float = ALLOWANCE_LEASE_S
-    reaches_attempts: bool = True
 
     def run(self, crew: ThreadGroup, steps: Steps[None]) -> None:
         """Run these steps in threads of the group, or at once if the node is alone."""

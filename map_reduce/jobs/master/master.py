@@ -425,7 +425,6 @@ class JobMaster:
         ends = yield from self._with_retries(journal.read_stage_ends)
         if ends is None:
             return False
-        hides_stage = spec.plan is not None and spec.plan.is_hidden
         with self._lock:
             for end, ref in ends:
                 stages.advance(end, ref)
@@ -451,13 +450,7 @@ class JobMaster:
         with self._lock:
             self._scheduler = scheduler
         self._orders = Orders(
-            context.orders,
-            me.address,
-            spec,
-            journal.epoch,
-            context.task_timeout_s,
-            self.put,
-            hides_stage=hides_stage,
+            context.orders, me.address, spec, journal.epoch, context.limits.timeout_s, self.put
         )
         self._search = RestoredWorkSearch(self.job_id, first, self.put)
         self._start_stage(first)
@@ -470,18 +463,13 @@ class JobMaster:
         assert self._journal is not None
         return context.scheduler(
             spec,
+            limits=context.limits,
             epoch=self._journal.epoch,
-            attempts_max=context.attempts_max,
-            node_silence_s_max=context.node_silence_s_max,
             now_s=context.clock.now_s(),
             elapsed_s=elapsed_s,
-            timeout_s=context.task_timeout_s,
-            backups=context.backups,
             near=context.me.member if context.has_free_slot() else None,
             stage=stage,
             timeline=None if previous is None else previous.timeline,
-            allowance_lease_s=context.allowance_lease_s,
-            reaches_attempts=context.reaches_attempts,
         )
 
     def _start_stage(self, first: Event) -> None:
@@ -668,7 +656,7 @@ class JobMaster:
             assert self._scheduler is not None
             if self._scheduler.calls is not None and self._may_be_superseded:
                 effect = without_lease(effect)
-            self._orders.start(effect, self._scheduler.ledger.stage.side_inputs)
+            self._orders.start(effect, self._scheduler.ledger.stage)
         elif isinstance(effect, Stop):
             self._orders.stop(effect)
         elif isinstance(effect, Withdraw):
@@ -688,7 +676,9 @@ class JobMaster:
     @property
     def _may_be_superseded(self) -> bool:
         """Whether another master may be handing out the limits for calls, unknown to this one."""
-        return math.isfinite(self._context.allowance_lease_s) and self.current_epoch == CUT_OFF
+        return (
+            math.isfinite(self._context.limits.allowance_lease_s) and self.current_epoch == CUT_OFF
+        )
 
     def _decide_end(self, batch: Commit) -> Commit:
         """Return the batch to write: the end of a scheduler is that of a stage, or of the job."""

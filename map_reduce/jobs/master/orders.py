@@ -11,6 +11,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.jobs.master.context import OrderPost
 from map_reduce.jobs.scheduling.effects import Allow, Start, Stop, Withdraw
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, AttemptWithdrawn, Event
+from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
 from map_reduce.messages import (
     AllowCalls,
     Answer,
@@ -21,7 +22,6 @@ from map_reduce.messages import (
     MapWork,
     No,
     Queued,
-    SideInput,
     StartAttempt,
     StopAttempt,
 )
@@ -39,7 +39,6 @@ class Orders:
         me: the address to which nodes report attempts.
         timeout_s: the attempts' time limit if the job sets none.
         on_event: called with each answer, as an event.
-        hides_stage: whether messages about attempts leave out the number of their stage.
     """
 
     def __init__(
@@ -50,36 +49,30 @@ class Orders:
         epoch: int,
         timeout_s: float,
         on_event: Callable[[Event], object],
-        *,
-        hides_stage: bool = False,
     ) -> None:
-        self._hides_stage = hides_stage
         self._post = post
         self._me = me
         self._spec = spec
         self._epoch = epoch
-        self._timeout_s = spec.rules.timeout_s or timeout_s
+        # Only the scheduler needs the list of nodes, which would make every order long.
+        self._rules = replace(
+            spec.rules, timeout_s=spec.rules.timeout_s or timeout_s, avoided_nodes=()
+        )
         self._on_event = on_event
 
-    def start(self, effect: Start, side_inputs: tuple[SideInput, ...] = ()) -> None:
+    def start(self, effect: Start, stage: StageTasks = NO_STAGE) -> None:
         """Send an order to start an attempt with the next :meth:`flush`."""
-        spec = self._spec
         order = StartAttempt(
             attempt=effect.attempt,
             epoch=self._epoch,
             master=self._me,
-            functions=spec.functions,
+            functions=self._spec.functions,
             work=effect.work,
-            timeout_s=self._timeout_s,
+            rules=self._rules,
             careful=effect.careful,
             skipping=effect.skipping,
-            memory_mb_max=spec.rules.memory_mb_max,
-            priority=spec.rules.priority,
-            profile=spec.rules.profile,
-            side_inputs=side_inputs,
-            workers_per_node=spec.rules.workers_per_node,
-            gpus_per_worker=spec.rules.gpus_per_worker,
-            hides_stage=self._hides_stage,
+            side_inputs=stage.side_inputs,
+            stage_label=stage.label,
         )
         answered = partial(self._on_start_answer, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, answered)

@@ -372,10 +372,9 @@ class Watcher:
             with self._lock:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
                 job.owner, job.title = spec.owner, spec.title
-                if spec.plan is not None and not spec.plan.is_hidden:
+                if spec.plan is not None and (stages := spec.plan.labelled_stages()):
                     # A client that attaches must learn that it is a pipeline.
-                    stages = tuple(StageProgress(stage.name) for stage in spec.plan.stages)
-                    job.progress = Progress(stages=stages)
+                    job.progress = Progress(stages=tuple(StageProgress(s.name) for s in stages))
                 job.birth = birth
             return birth
         return job.birth

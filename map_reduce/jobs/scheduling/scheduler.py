@@ -76,6 +76,7 @@ import zlib
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling import job_failures
@@ -148,7 +149,12 @@ from map_reduce.messages import (
     count_split_records,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, NO_NODE_S_MAX, TASK_UNLISTED_S
+from map_reduce.messages.timeouts import (
+    ALLOWANCE_LEASE_S,
+    NO_NODE_S_MAX,
+    TASK_UNLISTED_S,
+    TASKS_SILENT_S,
+)
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
@@ -159,64 +165,71 @@ else:  # only for stages with limits for calls
 NO_TASKS = TaskQueue()
 
 
-class JobScheduler:
-    """The scheduler of one job. Attributes are for reading (tests, invariants), not for setting.
+class SchedulerLimits(Struct, frozen=True, kw_only=True):
+    """The limits and defaults that a node sets for the schedulers of all its jobs.
 
-    Args:
-        spec: the job.
-        epoch: this master's epoch in the job's record; it is part of its attempts' names.
+    Attributes:
         attempts_max: how many attempts at a task can fail through their own fault.
-        node_silence_s_max: how long a node with attempts can be silent.
-        now_s: the time of any clock that never runs backwards, the same one as for :meth:`handle`.
-        elapsed_s: how long earlier masters have had the job.
         timeout_s: the time limit of an attempt if the job sets none.
         backups: whether to start lagging tasks a second time if the job does not say.
+        node_silence_s_max: how long a node with attempts can be silent.
         no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
         losses_max: how often a task can be lost without its own fault.
         unlisted_s_max: how long a node can leave an attempt out of its heartbeats.
         sources_per_event_max: how many map outputs the reduce tasks given out at one event can
             name, if there are several tasks: naming them takes time. More tasks are given out when
             the nodes answer.
+        allowance_lease_s: how long an attempt can use its share of the limits for calls without a
+            renewal; infinite in a script, which can keep the node's threads from running.
+        reaches_attempts: whether a running attempt can be told a new share; not on an engine.
+    """
+
+    attempts_max: int
+    timeout_s: float = 300.0
+    backups: bool = True
+    node_silence_s_max: float = TASKS_SILENT_S
+    no_node_s_max: float = NO_NODE_S_MAX
+    losses_max: int = 20
+    unlisted_s_max: float = TASK_UNLISTED_S
+    sources_per_event_max: int = 1 << 17
+    allowance_lease_s: float = ALLOWANCE_LEASE_S
+    reaches_attempts: bool = True
+
+
+class JobScheduler:
+    """The scheduler of one job. Attributes are for reading (tests, invariants), not for setting.
+
+    Args:
+        spec: the job.
+        epoch: this master's epoch in the job's record; it is part of its attempts' names.
+        now_s: the time of any clock that never runs backwards, the same one as for :meth:`handle`.
+        elapsed_s: how long earlier masters have had the job.
         near: the node that gets the first task; None: different ones for different jobs.
         stage: which stage of a pipeline the specification describes (``stages.py``).
         timeline: that of the job's previous stage, to be continued.
-        allowance_lease_s, reaches_attempts: see ``MasterContext``.
     """
 
     def __init__(
         self,
         spec: JobSpec,
         *,
+        limits: SchedulerLimits,
         epoch: int,
-        attempts_max: int,
-        node_silence_s_max: float,
         now_s: float,
         elapsed_s: float = 0.0,
-        timeout_s: float = 300.0,
-        backups: bool = True,
-        no_node_s_max: float = NO_NODE_S_MAX,
-        losses_max: int = 20,
-        unlisted_s_max: float = TASK_UNLISTED_S,
-        sources_per_event_max: int = 1 << 17,
         near: Member | None = None,
         stage: StageTasks = NO_STAGE,
         timeline: TimelineRecorder | None = None,
-        allowance_lease_s: float = ALLOWANCE_LEASE_S,
-        reaches_attempts: bool = True,
     ) -> None:
         self.spec = spec
+        self.limits = limits
         self.epoch = epoch
-        self.attempts_max = attempts_max
-        self.node_silence_s_max = node_silence_s_max
-        self.timeout_s = spec.rules.timeout_s or timeout_s
-        self.losses_max = losses_max
-        self.unlisted_s_max = unlisted_s_max
-        self.sources_per_event_max = sources_per_event_max
+        self.timeout_s = spec.rules.timeout_s or limits.timeout_s
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger(stage, epoch)
         self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
-        self.retry_policy = RetryPolicy(spec.rules, attempts_max, self.ledger, self.nodes)
+        self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)
         self.map_queue = TaskQueue()
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
@@ -225,7 +238,7 @@ class JobScheduler:
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage()
 
-        on = backups if spec.rules.backups is None else spec.rules.backups
+        on = limits.backups if spec.rules.backups is None else spec.rules.backups
         self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)
         self.ledger.reduces_per_slot = 0 if on else REDUCE_TASKS_PER_SLOT
         records = (
@@ -236,7 +249,7 @@ class JobScheduler:
         )
         self._running = RunningAttempts(self.nodes, self._progress)
         self._losses = LossTracker(
-            self.ledger, self.nodes, self.commits, self._progress, losses_max
+            self.ledger, self.nodes, self.commits, self._progress, limits.losses_max
         )
         self.attempts = self._running.attempts
         self.calls: call_stage.CallStage | None = None
@@ -247,12 +260,12 @@ class JobScheduler:
                 self.nodes,
                 self.attempts,
                 epoch=epoch,
-                lease_s=allowance_lease_s,
-                can_change=reaches_attempts,
+                lease_s=limits.allowance_lease_s,
+                can_change=limits.reaches_attempts,
             )
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
-        self._stall_timeout = StallTimeout(spec, no_node_s_max, now_s, elapsed_s)
+        self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s)
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -261,7 +274,7 @@ class JobScheduler:
 
         Events can come late, repeatedly, in any order, and after the end.
         """
-        awake_s_max = self.node_silence_s_max / 4
+        awake_s_max = self.limits.node_silence_s_max / 4
         self._now_s += min(max(0.0, now_s - self._real_s), awake_s_max)
         self._real_s = max(self._real_s, now_s)
         match event:
@@ -455,7 +468,7 @@ class JobScheduler:
 
     def _assign(self) -> None:
         maps = self.ledger.maps_total
-        assigned = assign_tasks(self._queue, self.nodes, maps, self.sources_per_event_max)
+        assigned = assign_tasks(self._queue, self.nodes, maps, self.limits.sources_per_event_max)
         if self.calls is None or not self.calls.shares.is_limited:
             for task, node in assigned:
                 self.divider.trim(task, self.map_queue, self.nodes.slots_total)
@@ -697,7 +710,7 @@ class JobScheduler:
         if self.calls is not None:
             self.calls.sample(now_s)
         for attempt, why in self._running.overdue(
-            now_s, self.node_silence_s_max, self.unlisted_s_max
+            now_s, self.limits.node_silence_s_max, self.limits.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
         # A batch that cannot be written is a problem of the ledger, not of a node.

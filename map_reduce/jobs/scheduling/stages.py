@@ -87,6 +87,10 @@ class StageSequence:
         return len(self._ends) + 1 if self._stages else 0
 
     @property
+    def _label(self) -> int:
+        return 0 if self._spec.plan is None else self._spec.plan.label(self.number)
+
+    @property
     def is_last(self) -> bool:
         """Whether the end of the current stage is that of the job."""
         return self.number == len(self._stages)
@@ -126,6 +130,7 @@ class StageSequence:
             tuple(self._side_inputs(stage)),
             earlier,
             calls=stage.calls,
+            label=self._label,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks
@@ -246,7 +251,7 @@ class StageSequence:
         )
         is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
         phase = "map" if is_between and ending is None else current.phase
-        if self._spec.plan is not None and self._spec.plan.is_hidden:
+        if not self._label:
             return self._as_ordinary_job(replace(total, phase=phase), stages)
         return replace(total, phase=phase, stages=stages)
 
@@ -272,7 +277,7 @@ class StageSequence:
             current = replace(current, calls_needed=needed, calls_reused=reused)
         earlier = self._ends[-1].figures
         total = stage_totals.add_figures(earlier, current, self._stored_input)
-        if self._spec.plan is not None and self._spec.plan.is_hidden:
+        if not self._label:
             calling = earlier if limits is None else current
             return replace(total, split_bytes=earlier.split_bytes, map_s=calling.map_s)
         return total

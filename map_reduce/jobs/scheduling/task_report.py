@@ -88,7 +88,7 @@ def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
     task, node = attempt.task, attempt.node
     for_s = now_s - attempt.since_s
     quiet_s = now_s - node.heard_s
-    if quiet_s > QUIET_SHARE * scheduler.node_silence_s_max:
+    if quiet_s > QUIET_SHARE * scheduler.limits.node_silence_s_max:
         return f"its node has not answered for {quiet_s:.0f} s"
     if attempt.waits:
         return "waits on its node for a free slot"

@@ -51,6 +51,7 @@ class StageTasks(NamedTuple):
         input_ends: for each input of the stage, the index after its last split.
         earlier: the tally of all earlier stages.
         calls: the limits of its calls, if it has any.
+        label: the number under which people see it; 0 if there is none.
     """
 
     number: int = 0
@@ -60,6 +61,7 @@ class StageTasks(NamedTuple):
     side_inputs: tuple[SideInput, ...] = ()
     earlier: Tally = Tally()
     calls: CallLimits | None = None
+    label: int = 0
 
 
 NO_STAGE = StageTasks()

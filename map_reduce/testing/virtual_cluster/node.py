@@ -26,6 +26,7 @@ from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.master.watcher import SpecificationStore
 from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
     OVER,
     Answer,
@@ -47,7 +48,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.records import Replica
-from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
+from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S
 from map_reduce.records.paxos import Acceptor, Persist, Proposer
 from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
@@ -171,10 +172,7 @@ class SimulatedJobService:
             driver=driver,
             lease_s=LEASE_S,
             leases=LeasePolicy(LEASE_S),
-            attempts_max=3,
-            task_timeout_s=60.0,
-            backups=cluster.backups,
-            node_silence_s_max=TASKS_SILENT_S,
+            limits=SchedulerLimits(attempts_max=3, timeout_s=60.0, backups=cluster.backups),
             changes=ChangeListeners(),
             scheduler=cluster.scheduler,
         )

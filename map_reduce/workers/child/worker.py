@@ -184,7 +184,7 @@ class WorkerProcess:
                 self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
-            profile = Profile() if run.order.profile else None
+            profile = Profile() if run.order.rules.profile else None
             watch = TimeSampler(timer, profile, self._watch.waits_in)
             self._tracker, self._watch = self._trackers.get(run.number) or ProgressTracker(), watch
             self._running = run  # first this, so that the watcher sees it in one of the two
@@ -202,12 +202,13 @@ class WorkerProcess:
         tracker.on_entry = partial(self._hand_over_entry, run)
         trace: TraceWriter | None = None
         small = bytearray()
-        mb_max = lower_limit(run.order.memory_mb_max, self._limits.memory_mb_max)
+        mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
         try:
             if run.order.careful:
                 trace = TraceWriter(trace_file_path(run.folder, run.number))
                 tracker.note = _trace_callback(trace)
-            order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
+            rules = msgspec.structs.replace(run.order.rules, memory_mb_max=mb_max)
+            order = msgspec.structs.replace(run.order, rules=rules)
             self._memory_limit = MemoryBound(mb_max)
             bound = spill_threshold(mb_max, self._limits.slots)
             pickled = open_functions(run.local.functions) if self._functions is None else None

@@ -291,7 +291,7 @@ class FairQueue:
     def _get_share(self, task: Assignment) -> JobShare:
         job, shares = task.job, self._shares
         if job not in shares:
-            weight, present = task.order.priority, [*shares.values()]
+            weight, present = task.order.rules.priority, [*shares.values()]
             shares[job] = self._history.create_share(job, weight, present, self._now_s())
         return shares[job]
 

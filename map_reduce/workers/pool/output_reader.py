@@ -162,7 +162,7 @@ class OutputReader:
             is_output=stream.is_output,
             raw=b"" if raw == f"{text}\n".encode() else raw,
             stage=0 if self._loading else attempt.stage,
-            hides_stage=order.hides_stage,
+            stage_label=0 if self._loading else order.stage_label,
         )
 
 

@@ -140,7 +140,7 @@ class ProcessWorkerPool:
         slots = self._tasks.slots
         pids = [slot.pid for slot in slots if slot.task is not None and slot.task.job == task.job]
         sizes = [read_process_memory(pid) for pid in pids if pid is not None]
-        return has_memory_for(max([task.order.memory_mb_max << 20, *sizes]), room)
+        return has_memory_for(max([task.order.rules.memory_mb_max << 20, *sizes]), room)
 
     def _group_for(self, task: Assignment) -> _SlotGroup:
         return self._checks if task.is_check else self._tasks

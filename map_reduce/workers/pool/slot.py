@@ -303,7 +303,7 @@ class Slot:
         folder = worker.folder_for(task)
         worker.attempts += 1
         began_s = time.monotonic()
-        deadline_s = began_s + task.order.timeout_s
+        deadline_s = began_s + task.order.rules.timeout_s
         if not worker.recalling:
             self._send_ahead(task)
         is_preempted = False  # as far as the process knows
@@ -333,7 +333,7 @@ class Slot:
                 if message.number == task.number:
                     self._read_output(task, message.written)
                 if self._note_progress(task, message):
-                    deadline_s = time.monotonic() + task.order.timeout_s + REPORT_INTERVAL_S
+                    deadline_s = time.monotonic() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, GaveBack):
                 if message.number == task.number:
                     self._gave_back(task, message.rest)
@@ -350,7 +350,7 @@ class Slot:
                         return None, None
                     self._send_run(task)
                     began_s = time.monotonic()
-                    deadline_s = began_s + task.order.timeout_s
+                    deadline_s = began_s + task.order.rules.timeout_s
                 if is_late and time.monotonic() - began_s < SLOW_ATTEMPT_S:
                     self._send_ahead(task)
             if worker.inbox:
@@ -534,7 +534,7 @@ def _deadline_s(worker: WorkerHandle, task: Assignment, record_deadline_s: float
     """When the attempt is out of time. After a set-up, the record's time begins anew."""
     if worker.set_ups:
         return min(deadline_s for deadline_s, _ in worker.set_ups.values())
-    return max(record_deadline_s, worker.set_up_ended_s + task.order.timeout_s)
+    return max(record_deadline_s, worker.set_up_ended_s + task.order.rules.timeout_s)
 
 
 def _with_last_lines(failed: Failed, task: Assignment) -> Failed:

@@ -26,6 +26,7 @@ from map_reduce.messages import (
     OrderAttempts,
     Piece,
     StartAttempt,
+    TaskRules,
 )
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.records.record import Birth
@@ -335,7 +336,7 @@ def test_a_full_node_takes_no_work(ring_with, tmp_path):
         master=ring.nodes[1].address,
         functions=Functions(b"f", None, b"d"),
         work=CheckWork(),
-        timeout_s=1,
+        rules=TaskRules(timeout_s=1),
         careful=False,
     )
     (answer,) = (
