@@ -22,7 +22,7 @@ from map_reduce.jobs.scheduling.task_queue import NodeConstraints
 from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
-from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
+from map_reduce.testing.virtual_cluster.cluster import ObservedScheduler, SimulatedCluster
 
 PROGRESS_OF_PHASE = {
     JobPhase.WAITING.value: 0,
@@ -340,7 +340,7 @@ class SchedulerCheck:
             assert shown.input_bytes_done <= shown.input_bytes_total
 
 
-class CheckedScheduler(JobScheduler):
+class CheckedScheduler(ObservedScheduler):
     """A master's scheduler that checks each event and its effects.
 
     Args:
@@ -381,5 +381,5 @@ def _initial_ledger(event: Event) -> WrittenLedger:
 class CheckedCluster(SimulatedCluster):
     """A cluster whose masters check their schedulers."""
 
-    def create_scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
+    def create_scheduler(self, spec: JobSpec, **settings: Any) -> ObservedScheduler:
         return CheckedScheduler(self.problems, spec, **settings)

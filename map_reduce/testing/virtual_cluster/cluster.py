@@ -8,9 +8,17 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect
+from map_reduce.jobs.scheduling.events import Committed, Event, NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.messages import AttemptId, BlockRef, DeleteStageData, JobSpec, names
+from map_reduce.messages import (
+    AttemptEnded,
+    AttemptId,
+    BlockRef,
+    DeleteStageData,
+    JobSpec,
+    names,
+)
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.record import Birth
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
@@ -27,8 +35,35 @@ class SimulatedAttempt(msgspec.Struct):
     failed: bool = False
     rejected_sources: bool = False  # map outputs that it had
     bounds: bytes | None = None  # of the partitions, as sent to a map
+    again: bool = False  # as sent to a map
     records: range = range(0)  # the records that a map kept in the end
     calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
+
+
+class ObservedScheduler(JobScheduler):
+    """A scheduler that notes for the judge what it is told.
+
+    Attributes:
+        reported: the attempts whose ends have reached it.
+        written: the map attempts whose outputs it has written to the ledger.
+    """
+
+    def __init__(self, spec: JobSpec, **settings: Any) -> None:
+        super().__init__(spec, **settings)
+        self.reported: set[AttemptId] = set()
+        self.written: set[AttemptId] = set()
+        self._being_written: dict[int, Commit] = {}
+
+    def handle(self, event: Event, now_s: float) -> tuple[SchedulerEffect, ...]:
+        if isinstance(event, AttemptEnded):
+            self.reported.add(event.attempt)
+        if isinstance(event, Committed) and (batch := self._being_written.pop(event.number, None)):
+            wins = (win for _, shard in batch.shards for win in shard.maps)
+            stage = self.ledger.stage.number
+            self.written.update(win.attempt(self.spec.job_id, stage) for win in wins)
+        effects = super().handle(event, now_s)
+        self._being_written.update((e.number, e) for e in effects if isinstance(e, Commit))
+        return effects
 
 
 @dataclass
@@ -41,6 +76,7 @@ class SimulatedCluster:
     birth: Birth | None = None
     listed: Callable[[], tuple[NodeSlots, ...]] = tuple
     runs: list[SimulatedAttempt] = field(default_factory=list)
+    schedulers: list[ObservedScheduler] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
     on_store: Callable[[str], None] = lambda name: None  # called with the name of each new block
@@ -51,13 +87,14 @@ class SimulatedCluster:
 
     def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
         scheduler = self.create_scheduler(spec, **settings)
+        self.schedulers.append(scheduler)
         is_first_of_master = settings["timeline"] is None
         self.takeovers += scheduler.epoch > 1 and is_first_of_master
         self.last_epoch = max(self.last_epoch, scheduler.epoch)
         return scheduler
 
-    def create_scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
-        return JobScheduler(spec, **settings)
+    def create_scheduler(self, spec: JobSpec, **settings: Any) -> ObservedScheduler:
+        return ObservedScheduler(spec, **settings)
 
     def members(self) -> tuple[Member, ...]:
         """Return the members of the ring; all nodes agree on them."""

@@ -83,7 +83,7 @@ class SimulatedPool:
             order = assignment.order
             run = SimulatedAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
             if isinstance(order.work, MapWork):
-                run.bounds = order.work.bounds
+                run.bounds, run.again = order.work.bounds, order.work.again
             self._running[order.attempt] = run
             self._cluster.runs.append(run)
             self._cluster.world.begin(self._node, self._run(assignment, run))

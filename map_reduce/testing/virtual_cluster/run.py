@@ -10,9 +10,10 @@ J2  The result is right: it has each piece of map output once, in the order of t
 J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
     time for each stage.
 J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
-    their output or attempt was lost with its node or, once in the whole job, for reduce attempts
-    that cannot use sums. (Cancelling stops attempts, even if the master dies before it has written
-    that down.)
+    their output or attempt was lost with its node or for reduce attempts that cannot use sums: once
+    for each master that has started such an attempt. A master that has adopted one can also map
+    again, if it gets that attempt's report and the ledger has no output that was made again.
+    (Cancelling stops attempts, even if the master dies before it has written that down.)
 J5  All nodes learn that the job has ended.
 J6  Each map attempt, of any master, gets the bounds of the specification, so that all attempts of a
     sorting job agree on the partition of each key.
@@ -285,17 +286,30 @@ class JobRun:
 
     def _check_repeated_work(self) -> str | None:
         dead = {node.number for node in self.nodes if not node.up}
-        useless = len({run.attempt.epoch for run in self.cluster.runs if run.rejected_sources})
+        rejected = {run.attempt.epoch for run in self.cluster.runs if run.rejected_sources}
         runs: dict[tuple[int, int, int], list[SimulatedAttempt]] = {}
         for run in self.cluster.runs:
             for record in run.records:
                 runs.setdefault((run.attempt.stage, run.attempt.task, record), []).append(run)
         for (_, split, record), attempts in runs.items():
             alive = [run for run in attempts if run.node not in dead and not run.failed]
-            if len(alive) > 1 + useless:
+            if len(alive) > 1 + len(rejected | self._heirs_of_rejection(alive)):
                 when = ", ".join(f"{r.attempt} in epoch {r.attempt.epoch}" for r in attempts)
                 return f"record {record} of split {split} was mapped again: {when}"
         return None
+
+    def _heirs_of_rejection(self, attempts: list[SimulatedAttempt]) -> set[int]:
+        """Return the epochs of the masters that rightly made one of a record's attempts, because an
+        adopted reduce attempt rejected an output that the ledger still had."""
+        repeats = [run.attempt for run in attempts if run.again]
+        if not repeats:
+            return set()
+        schedulers = self.cluster.schedulers
+        rejecting = {run.attempt for run in self.cluster.runs if run.rejected_sources}
+        told = {each.epoch for each in schedulers if not each.reported.isdisjoint(rejecting)}
+        written = (each.epoch for each in schedulers if not each.written.isdisjoint(repeats))
+        last = min(written, default=self.cluster.last_epoch)
+        return {repeat.epoch for repeat in repeats if repeat.epoch in told and repeat.epoch <= last}
 
 
 def run_job_plan(
