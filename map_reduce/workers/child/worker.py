@@ -21,6 +21,7 @@ import gc
 import os
 import select
 import signal
+import socket
 import sys
 import threading
 import time
@@ -42,7 +43,6 @@ from map_reduce.execution.profiler import (
     Activity,
     Profile,
     TimeSampler,
-    start_timer,
 )
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
@@ -91,7 +91,6 @@ from map_reduce.workers.frames import (
 from map_reduce.workers.interface import entry_path, output_path, trace_file_path
 from map_reduce.workers.memory_limits import MemoryBound, lower_limit
 from map_reduce.workers.oom_guard import oom_score_of_workers
-from map_reduce.workers.sockets import Socket
 from map_reduce.workers.trace_file import TraceEntry, TraceWriter
 
 FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
@@ -115,7 +114,7 @@ _READER = worker_frame_reader()
 class NodeConnection:
     """The worker's end of the socket. User code can close it or fork with it."""
 
-    def __init__(self, sock: Socket) -> None:
+    def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
         self._number = sock.fileno()
         self._identity = file_identity(self._number)
@@ -172,7 +171,6 @@ class WorkerProcess:
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
-        timer = start_timer()
         leftovers: Leftovers | None = None
         while True:
             run = _claim(self._inbox.get())
@@ -185,7 +183,7 @@ class WorkerProcess:
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.rules.profile else None
-            watch = TimeSampler(timer, profile, self._watch.waits_in)
+            watch = TimeSampler(profile)
             self._tracker, self._watch = self._trackers.get(run.number) or ProgressTracker(), watch
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
@@ -241,7 +239,7 @@ class WorkerProcess:
         if trace is not None:
             trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
-        watch.end(began_s + wall_s)
+        watch.end()
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         calls = run.order.work.calls if isinstance(run.order.work, MapWork) else None
         concurrency = 0 if calls is None else calls.limits.concurrency
@@ -455,7 +453,8 @@ def run_worker(connection: int, lifeline: int, options: LaunchOptions) -> NoRetu
     die_with(lifeline)
     _raise_oom_score()
     confine(options.limits)
-    sock = Socket(fileno=connection)
+    sock = socket.socket(fileno=connection)
+    sock.setblocking(True)  # gevent or a default timeout in the script makes it non-blocking
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
     worker = WorkerProcess(NodeConnection(sock), options.node, options.limits)
