@@ -122,7 +122,7 @@ def _describe(
     phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason
 ) -> skipped_records.SkippedRecord:
     from map_reduce.pickling import skipped_records
-    from map_reduce.readers.lines import Undecodable
+    from map_reduce.readers.text.lines import Undecodable
 
     source, step, error = given.value, phase, bad.error
     error_type = InputUnreadableError.__name__

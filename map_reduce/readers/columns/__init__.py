@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from map_reduce.readers.columns.cells import ColumnRecords, WantedCells
 
 if TYPE_CHECKING:
-    from map_reduce.readers.lines import Lines, PieceAt
+    from map_reduce.readers.text.lines import Lines, PieceAt
 
 
 def read_columns(
