@@ -22,7 +22,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from map_reduce.pickling import aliases
-from map_reduce.pickling.ctypes_objects import order_structure_attributes, reduce_ctypes_type
 from map_reduce.pickling.introspection import get_static_attribute
 from map_reduce.pickling.ownership import is_user_class
 
@@ -80,6 +79,8 @@ def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict
 
     _, arguments, (attributes, _), *_ = machinery._dynamic_class_reduce(value)
     if "_fields_" in attributes and type(value).__module__ in ("_ctypes", "ctypes._endian"):
+        from map_reduce.pickling.ctypes_objects import order_structure_attributes
+
         attributes = order_structure_attributes(attributes)
     if installed not in PLAIN_METACLASSES and kind is installed and origin.hook_base is None:
         return make_by_package, arguments, attributes, {}
@@ -111,8 +112,11 @@ def reduce_derived_class(value: Any) -> tuple[Any, tuple[Any, ...]] | None:
     if issubclass(value, type) and not is_user_class(value):  # C code keeps it to itself
         members = [*vars(sys.modules[value.__module__]).values()]
         return next(((type, (member,)) for member in members if type(member) is value), None)
-    ctypes = sys.modules.get("ctypes")
-    return None if ctypes is None else reduce_ctypes_type(value, ctypes)
+    if (ctypes := sys.modules.get("ctypes")) is None:
+        return None
+    from map_reduce.pickling.ctypes_objects import reduce_ctypes_type
+
+    return reduce_ctypes_type(value, ctypes)
 
 
 def _base_with_subclass_hook(value: type) -> type | None:

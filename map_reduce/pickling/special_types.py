@@ -15,7 +15,7 @@ import types
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from map_reduce.pickling import ctypes_objects, markers, objects, rebuild
+from map_reduce.pickling import markers, objects, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
@@ -76,6 +76,8 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
     if (kind.__module__, kind.__name__) == ("sqlalchemy.util.langhelpers", "symbol"):
         return lambda value: (kind, (value.name,))  # by itself with a hash, which differs there
     if kind.__module__ == "ctypes" and kind.__name__ in ("CDLL", "PyDLL", "_FuncPtr"):
+        from map_reduce.pickling import ctypes_objects
+
         is_library = kind.__name__ != "_FuncPtr"
         return (
             ctypes_objects.reduce_library if is_library else ctypes_objects.reduce_foreign_function

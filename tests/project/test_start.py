@@ -31,10 +31,10 @@ OF_NO_USE = {
     *("asyncio", "concurrent", "multiprocessing", "http", "email", "ssl", "urllib.request"),
     *("hashlib", "_hashlib", "secrets", "hmac", "json", "statistics", "fractions", "sysconfig"),
     *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle"),
-    *("mmap",),
+    "mmap",
 }
 
-SCRIPT_MODULES_MAX, WORKER_MODULES_MAX = 999, 999
+SCRIPT_MODULES_MAX, WORKER_MODULES_MAX = 275, 162
 """Modules of this library. Each takes about 0.6 ms. Before you raise a limit, look with
 ``python -X importtime`` for a part that only some jobs use, and import it where they do."""
 
@@ -133,5 +133,5 @@ def test_the_first_worker_loads_only_what_its_job_needs() -> None:
 
 @pytest.mark.skipif(not HAS_FORK_SERVER, reason="each worker imports everything by itself")
 def test_later_workers_start_with_the_readers_of_files() -> None:
-    second_job = "    print(*server.startup([1], loaded, lambda name, ones: 2).result(60))\n"
-    assert "map_reduce.readers.split_reader" in loaded_by(IN_A_WORKER + second_job)
+    next_job = "    print(*server.startup([1], loaded, lambda name, ones: 2).result(60))\n"
+    assert "map_reduce.readers.split_reader" in loaded_by(IN_A_WORKER + 2 * next_job)

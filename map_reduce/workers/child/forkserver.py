@@ -47,6 +47,9 @@ from map_reduce.workers.forkserver_protocol import (
 from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
 from map_reduce.workers.process import signal_group
 
+SMALL_SCRIPT_FORKS = 2
+"""A script with one small job needs one worker, and another one is started ahead."""
+
 FORK_PAUSE_S = 0.5
 """While memory is short, workers are started at this interval: one after another, but all before
 their pool gives them up."""
@@ -185,7 +188,7 @@ class ForkServerLoop:
 
     def _fork(self, handle: socket.socket, connection: int, lifeline: int, errors: int) -> bool:
         self._forks += 1
-        if self._forks == 2:
+        if self._forks == SMALL_SCRIPT_FORKS + 1:
             import_optional_parts()
             gc.freeze()
         try:

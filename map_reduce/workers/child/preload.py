@@ -53,8 +53,8 @@ def preload_modules(names: Sequence[str]) -> None:
 
 
 def import_optional_parts() -> None:
-    """Import the parts of this library that only some jobs use. A fork server's first worker
-    imports those that it needs by itself; all later workers share them."""
+    """Import the parts of this library that only some jobs use. A fork server's first workers
+    import those that they need by themselves; all later workers share them."""
     import map_reduce.execution.map.column_groups
     import map_reduce.execution.map.sort_sample
     import map_reduce.execution.map.wrappers
