@@ -50,7 +50,6 @@ from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
 from map_reduce.jobs.executor.work_totals import WorkCounter
-from map_reduce.jobs.history.gossip import HistoryGossip
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.directory import NodeDirectory
@@ -58,6 +57,7 @@ from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
     AcceptNodes,
     CheckFiles,
@@ -90,7 +90,6 @@ from map_reduce.messages.timeouts import (
     ALLOWANCE_LEASE_S,
     ITSELF_S_MAX,
     JOB_UNKNOWN_S,
-    TASKS_SILENT_S,
 )
 from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
@@ -108,7 +107,6 @@ from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import block_handlers, record_handlers
 from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobHandlers, RequestTable
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
-from map_reduce.server.shared_files import sees_file
 from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
 from map_reduce.server.stores import (
     open_blocks,
@@ -422,18 +420,19 @@ class Node:
             ),
             lease_s=cluster.lease_s,
             leases=LeasePolicy(cluster.lease_s, lambda: self._lateness.allowance_s),
-            attempts_max=cluster.attempts_max,
-            task_timeout_s=cluster.task_timeout_s_max,
-            backups=bool(cluster.backups),
-            node_silence_s_max=TASKS_SILENT_S,
+            limits=SchedulerLimits(
+                attempts_max=cluster.attempts_max,
+                timeout_s=cluster.task_timeout_s_max,
+                backups=bool(cluster.backups),
+                allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
+                reaches_attempts=self._remote_workers is None,
+            ),
             changes=self.changes,
             note_past=self.history.note,
             final_value=partial(final_value, self.history, self._own),
             ended=self._done.job_ended,
             has_free_slot=lambda: self._pool.busy() < self._pool.slots,
             store_stage=partial(store_stage, self.cache, self.blocks, scratch.path),
-            allowance_lease_s=math.inf if self._alone else ALLOWANCE_LEASE_S,
-            reaches_attempts=self._remote_workers is None,
         )
         self._masters = MasterRegistry(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)
@@ -498,6 +497,8 @@ class Node:
             )
         )
         if self.history.jobs_max:
+            from map_reduce.jobs.history.gossip import HistoryGossip
+
             gossip = HistoryGossip(self.history, self.peers, lambda: self._directory.nodes)
             task = gossip.step, lambda: gossip.pause_s
             loops.append(PeriodicThread("map-reduce-history", task, on_late_wakeup=late))
@@ -598,6 +599,8 @@ class Node:
         }
 
     def _sees_files(self, files: Sequence[FileStamp]) -> bool:
+        from map_reduce.server.shared_files import sees_file
+
         return (
             all(map(sees_file, files))
             if self._remote_workers is None

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import maps, reducers
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.shuffle.memory import MemoryGauge
@@ -32,7 +32,7 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import Rows
 from map_reduce.readers import split_reader
-from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.text.lines import Undecodable
 from map_reduce.util import native
 
 pytestmark = pytest.mark.skipif(native.compiled is None, reason="there is no compiled part")

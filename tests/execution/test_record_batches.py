@@ -22,7 +22,8 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.execution.batches import describe_record, read_batches
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import describe_record
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.messages import (
     BlockItems,
@@ -38,7 +39,7 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
-from map_reduce.readers.encoding_detection import detect_encoding
+from map_reduce.readers.text.encoding import detect_encoding
 
 REF = BlockRef("b", 0, b"")
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
