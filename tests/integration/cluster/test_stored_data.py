@@ -6,6 +6,7 @@ an upgrade: see ``pickling/legacy.py`` and ``docs/design/cache.md``, and do not 
 
 from __future__ import annotations
 
+import gzip
 import json
 from pathlib import Path
 
@@ -21,6 +22,8 @@ FILES = {
     "cities.csv": "city,country\nRome,Italy\nOslo,Norway\n",
     "posts.jsonl": '{"user": {"id": 1}, "likes": 2}\n{"user": {"id": 1}, "likes": 3}\n',
     "visits.log": "/home 200 5\n/shop 404 1\n/home 200 7\n",
+    "prices.csv": "Prices of 2026\n\ncity;price\nRome;1,50\nOslo;2,25\n",
+    "array.json": '[{"id": 1}, {"id": 2}]',
     "numbers.txt": "1\ntwo\n3\n",
     "helper.py": """
 import dataclasses, json, re
@@ -39,9 +42,11 @@ def parse(line):
 }
 
 CACHED_RUNS = '''
-import contextlib, functools, io, json, os, shlex, warnings
+import contextlib, enum, functools, io, json, os, shlex, warnings
 import helper
-from map_reduce import Cache, Csv, JsonLines, Options, Retry, ServerInterface
+import msgspec
+from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Retry, ServerInterface
+from map_reduce import TextRecords, WholeFiles
 from map_reduce import counter, maps, origin, per_worker, reducers
 from map_reduce.cli import main
 
@@ -72,6 +77,31 @@ def scores(number, line):
 def parse(number, line):
     return [("sum", int(called(line)))]
 
+class Level(enum.Enum):
+    LOW = 1
+
+MISSING, WEIGHTS = object(), {"/home": {2.5}}
+
+class Rater:
+    """Refers to other code and to state in the ways that a fingerprint follows."""
+
+    def __init__(self, factor):
+        self.scale = lambda number: number * factor
+
+    @property
+    def unit(self):
+        return os.environ.get("UNIT_OF_RATES", "points")
+
+    def __call__(self, number, line, *, level=Level.LOW):
+        import math
+        from os import path
+
+        page = getattr(helper, "parse")(called(line)).page
+        weights = WEIGHTS.get(page, MISSING)
+        if weights is not MISSING:
+            rates = [self.scale(math.ceil(weight)) for weight in weights]
+            yield (path.basename(page), self.unit, level.name), msgspec.json.encode(rates)
+
 def add(key, values):
     return sum(values)
 
@@ -99,6 +129,11 @@ def jobs():
     yield "combiner", job(log, sizes, add, combine=add)
     yield "sorted", job(log, sizes, add, sort=True)
     yield "model", job(log, scores, reducers.first)
+    yield "references", job(log, Rater(2), reducers.distinct)
+    yield "references with a version", job(log, Rater(2), reducers.last, PAID)
+    kinds = JsonArray("array.json"), TextRecords(log, begin="/h"), WholeFiles(log), "packed.gz"
+    for number, data in enumerate([*kinds, Csv("prices.csv"), "*.txt", {"a": 1}, range(3)]):
+        yield f"input {number}", job(data, lambda _, item: [(0, called(item))], reducers.collect)
     yield "items", job([helper.Visit("a", 1)], lambda _, v: [(v.page, called(v).size)], add)
     yield "version", job(log, sizes, reducers.top(1), PAID)
     declared = Cache(files=["cities.csv"], values={"model": 2})
@@ -203,9 +238,18 @@ def revenue(last_step, options=None):
         .sort(0)
     )
 
+def list_ended():
+    return {job.id for job in server.jobs() if job.phase in ("done", "failed")}
+
 server = ServerInterface(sys.argv[1], quiet=True)
-jobs = {"finished": revenue(list).start()}
-jobs["finished"].wait()
+jobs = {
+    "finished": revenue(list, Options(cache=True)).start(),
+    "failed": server.read("numbers.txt").map(int, retry=1).start(),
+    "counts": server.startup("visits.log", maps.fields(1), reducers.count),
+}
+ended = {job.id for job in jobs.values()}
+wait_until(lambda: list_ended() == ended)
+counts = jobs["counts"].broadcast()
 
 # These two take both slots. So the jobs after them are stored, but cannot end.
 one_worker = Options(workers_per_node=1)
@@ -225,15 +269,19 @@ jobs["saving job"] = server.startup(
 numbers = server.read("numbers.txt", options=Options(on_bad_record="skip", cache=True))
 jobs["bad records"] = numbers.map(gate).map(int).start()
 jobs["failing"] = server.read("numbers.txt").map(gate).map(int).start()
+jobs["chained"] = server.startup(
+    jobs.pop("counts"), lambda page, count: [(gate("all"), count + counts[page])], reducers.sum
+)
 ids = {name: job.id for name, job in jobs.items()}
 
+known = {job.id for job in server.jobs()}
 one_liner = "--where", 'row["amount"] > 6', "--key", "city", "--value", "amount"
 command = "run", "sales.csv", *one_liner, "--reduce", "count,sum", "--address", sys.argv[1]
 with subprocess.Popen([sys.executable, "-m", "map_reduce", *command]) as shell:
-    wait_until(lambda: len(server.jobs()) > len(ids))
+    wait_until(lambda: {job.id for job in server.jobs()} - known)
     shell.kill()
-[ids["shell"]] = {job.id for job in server.jobs()} - {*ids.values()}
-assert [job.id for job in server.jobs() if job.phase in ("done", "failed")] == [ids["finished"]]
+[ids["shell"]] = {job.id for job in server.jobs()} - known
+assert list_ended() == ended
 print(json.dumps(ids), flush=True)
 os._exit(0)  # without releasing the jobs
 """
@@ -308,6 +356,7 @@ def versions(tmp_path: Path, checkouts: Path) -> Versions:
     versions = Versions(tmp_path, checkouts)
     for name, text in FILES.items():
         (versions.home / name).write_text(text)
+    (versions.home / "packed.gz").write_bytes(gzip.compress(b"a\nb\n"))
     return versions
 
 
@@ -337,12 +386,14 @@ def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str)
     revenue = "[('Italy', {'sales': 2, 'total': 15}), ('Norway', {'sales': 1, 'total': 7})]"
     assert results.splitlines() == [
         f"finished: {revenue}",
+        "failed: ValueError: invalid literal for int() with base 10: 'two'",
         f"interrupted: {revenue}",
         "calls: [('1', 1), ('3', 1), ('two', 3)]",
         f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
         "saving job: [['key,total', 'Oslo,7', 'Rome,15']]",
         "bad records: ([1, 3], ['two'])",
         "failing: ValueError: invalid literal for int() with base 10: 'two'",
+        "chained: {'all': 6}",
         "shell: [('Oslo', {'count': 1, 'sum': 7}), ('Rome', {'count': 1, 'sum': 10})]",
     ]
     assert (versions.home / "calls.log").read_text() == "", "a finished stage ran again"
