@@ -281,7 +281,7 @@ with subprocess.Popen([sys.executable, "-m", "map_reduce", *command]) as shell:
     wait_until(lambda: {job.id for job in server.jobs()} - known)
     shell.kill()
 [ids["shell"]] = {job.id for job in server.jobs()} - known
-assert list_ended() == ended
+assert {name for name in ids if ids[name] in list_ended()} == {"finished", "failed"}
 print(json.dumps(ids), flush=True)
 os._exit(0)  # without releasing the jobs
 """
