@@ -19,6 +19,7 @@ from map_reduce.cli.output import (
     choose_style,
     plain_warnings,
     prepare_output,
+    save_output,
     write_summary,
 )
 from map_reduce.cli.tables import Layout
@@ -64,15 +65,8 @@ def fetch_results(options: argparse.Namespace) -> int:
         if options.output is None:
             layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
             Printer(style, layout, options.top).print(job.stream())
-        elif isinstance(job, JobHandle):
-            job.save(options.output, options.format or "", by=by, header=options.write_header)
-        elif by is None:
-            job.save(options.output, options.format or "", header=options.write_header)
         else:
-            raise ConfigError(
-                f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "
-                "whose items have no keys. Fetch it without --by"
-            )
+            save_output(job, options, by)
         write_summary(job, sys.stderr)
     return 0
 

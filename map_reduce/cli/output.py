@@ -9,28 +9,27 @@ import os
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from map_reduce.cli.tables import Layout, format_table, in_one_line
 from map_reduce.client.formatting import short_id
+from map_reduce.client.handle import JobHandle
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
 from map_reduce.util.user_warnings import logged_warnings
-from map_reduce.writers.formats import (
-    Header,
-    check_format,
-    check_header,
-    unwritable_error,
-    unwritable_item_error,
-)
+from map_reduce.writers.formats import Header, check_format, check_header
+from map_reduce.writers.unwritable import unwritable_error, unwritable_item_error
 from map_reduce.writers.values import json_encoder
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline.handle import PipelineHandle
 
 SKIP_ADVICE = "To leave up to ten such records and keys out: --on-bad-record skip:10"
 RESULTS_AT_A_TIME = 1 << 14
@@ -70,6 +69,23 @@ def prepare_output(
         open_destination(folder).check()
     elif by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
+
+
+def save_output(
+    job: JobHandle | PipelineHandle[Any],
+    options: argparse.Namespace,
+    by: Callable[[Any], Any] | None,
+) -> None:
+    """Save the results as the flags say. Raises as :meth:`JobHandle.save`."""
+    if isinstance(job, JobHandle):
+        job.save(options.output, options.format or "", by=by, header=options.write_header)
+    elif by is None:
+        job.save(options.output, options.format or "", header=options.write_header)
+    else:
+        raise ConfigError(
+            f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "
+            "whose items have no keys. Fetch it without --by"
+        )
 
 
 def check_bad_records_file(path: str | None) -> None:

@@ -86,10 +86,15 @@ class Query:
     @property
     def is_plain_job(self) -> bool:
         """Whether ``map`` and ``reduce`` are all that it needs."""
+        return self.has_results_of_job and not self._filters
+
+    @property
+    def has_results_of_job(self) -> bool:
+        """Whether it would be a plain job without ``--where``. Its files are then a job's."""
         return (
             self._map is not None
             and self._reduce is not None
-            and not (self._filters or self._options.total or self._gives_items or self._has_groups)
+            and not (self._options.total or self._gives_items or self._has_groups)
         )
 
     @property

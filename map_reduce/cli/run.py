@@ -17,6 +17,7 @@ from map_reduce.cli.output import (
     choose_style,
     plain_warnings,
     prepare_output,
+    save_output,
     write_job_started,
     write_next_steps,
     write_summary,
@@ -28,7 +29,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import flags_for
-from map_reduce.writers.formats import TASK_FORMATS, split_format
+from map_reduce.writers.formats import look_up_format
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.collection import Pipeline
@@ -153,7 +154,7 @@ def _start_job(
 ) -> JobHandle:
     functions = query.functions
     format = options.format or "jsonl"
-    tasks_save = options.output is not None and split_format(format)[0] in TASK_FORMATS
+    tasks_save = options.output is not None and options.by is None
     return server.startup(
         files,
         functions["map"],
@@ -162,7 +163,7 @@ def _start_job(
         options=job_options,
         sort=options.sort,
         sort_values=functions.get("sort-values", options.sort_values is not None),
-        save_as=format if tasks_save and options.by is None else "",
+        save_as=format if tasks_save and look_up_format(format).encoders else "",
     )
 
 
@@ -172,11 +173,9 @@ def _start_pipeline(
     if options.output is None:
         return results.start()
     format = options.format or "jsonl"
-    form = split_format(format)[0]
-    if form in ("text", "lines"):
-        return results.map(query.layout.to_line).start(save_as=format.replace("text", "lines"))
-    convert = query.layout.without_empty_key if form == "jsonl" else query.layout.to_row
-    return results.map(convert).start(save_as=format)
+    if query.has_results_of_job:
+        return results._start_as_job(format)
+    return results.map(query.layout.converter(format)).start(save_as=format)
 
 
 def _preview(results: Pipeline[Any], printer: Printer, options: argparse.Namespace) -> int:
@@ -211,11 +210,8 @@ def _follow(
             results = iter(job.stream())
             first = list(islice(results, 1)) or query.results_of_no_records()
             printer.print(chain(first, results))
-        elif isinstance(job, JobHandle):
-            by = query.functions.get("by")
-            job.save(options.output, options.format or "", by=by, header=options.write_header)
         else:
-            job.save(options.output, header=options.write_header)
+            save_output(job, options, query.functions.get("by"))
     except (MapError, ReduceError) as error:
         print(f"map-reduce: {error}", file=sys.stderr)
         if options.on_bad_record == "fail":

@@ -1,4 +1,4 @@
-"""Divides results into named columns, and writes them as an aligned table, TSV or CSV."""
+"""Names the columns of results, and prints them as an aligned table, TSV or CSV."""
 
 from __future__ import annotations
 
@@ -6,14 +6,24 @@ import pickle
 import re
 import tempfile
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import islice
 from numbers import Number
 from typing import Any
 
 from map_reduce.util.column_names import AnySpellingRow, find_name
-from map_reduce.writers.fields import fields_of
+from map_reduce.writers.columns import (
+    JOB_TABLE,
+    ResultColumn,
+    ResultRow,
+    distinct_names,
+    fields_of,
+    split,
+)
+from map_reduce.writers.csv_cells import csv_row_formatter
+from map_reduce.writers.formats import look_up_format
 from map_reduce.writers.values import json_encoder
 
 ROWS_AT_A_TIME = 1 << 12
@@ -22,7 +32,7 @@ PADDING_MAX = 60
 """A longer cell does not widen its column."""
 
 _TSV_ESCAPES = str.maketrans({"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"})
-_NEEDS_QUOTES = re.compile(r'[",\r\n]')
+_join_csv = csv_row_formatter("", line_end="")
 _NUMBER = re.compile(r"([-+]?\d+(\.\d*)?(e[-+]?\d+)?|nan|-?inf)?")
 _encode_json = json_encoder(repr)
 
@@ -44,10 +54,13 @@ class Layout:
     def to_row(self, item: Any) -> dict[str, Any]:
         """Return the cells of a result by the names of their columns."""
         if self.value_names is None:
-            return _unique(_name_cells(item, self.names, "column"))
-        key, value = item
-        cells = _name_cells(key, self.names, "key")
-        return _unique(cells + _name_cells(value, self.value_names, self.value_names[0]))
+            columns, cells = _split_named(item, "column", "column", self.names)
+        else:
+            key, value = item
+            columns, cells = _split_named(key, "key", "key", self.names)
+            more = _split_named(value, "value", self.value_names[0], self.value_names)
+            columns, cells = columns + more[0], cells + more[1]
+        return dict(zip(_names(columns), cells, strict=True))
 
     def to_line(self, item: Any) -> str:
         """Return a result as text: a record as it is, a row as JSON, other cells between tabs."""
@@ -60,33 +73,43 @@ class Layout:
         is_total = self.value_names is not None and type(item[0]) is tuple and not item[0]
         return item[1] if is_total else item
 
+    def converter(self, format: str) -> Callable[[Any], Any]:
+        """Return the function that makes an item for files of this format from a result."""
+        row = look_up_format(format)
+        if row.kind != "text":
+            return self.to_row
+        return self.to_line if row.suffix == "txt" else self.without_empty_key
+
     def header(self) -> list[str]:
         """Return the names of the columns if there are no results."""
-        return [*_unique([(name, None) for name in (*self.names, *(self.value_names or ()))])]
+        columns = _given("key", self.names) + _given("value", self.value_names or ())
+        return _names(columns)
 
 
-def _name_cells(value: Any, names: Sequence[str], default: str) -> list[tuple[str, Any]]:
-    if (fields := fields_of(value)) is not None:
-        return [(str(name), cell) for name, cell in fields.items()]
+def _split_named(value: Any, side: str, name: str, names: tuple[str, ...]) -> ResultRow:
+    """Split a value. Unless it has fields, its cells get these names if there is one for each."""
+    if fields_of(value) is not None:
+        return split(value, side, name)
     cells = _flatten(value)
-    if len(cells) != len(names):
-        names = [default] if len(cells) == 1 else [f"{default}_{at}" for at in range(len(cells))]
-    return list(zip(names, cells, strict=True))
+    if len(cells) == len(names):
+        return _given(side, names), cells
+    return split(cells[0] if len(cells) == 1 else tuple(cells), side, name)
+
+
+@lru_cache
+def _given(side: str, names: tuple[str, ...]) -> tuple[ResultColumn, ...]:
+    return tuple((side, name) for name in names)
+
+
+@lru_cache
+def _names(columns: tuple[ResultColumn, ...]) -> list[str]:
+    return distinct_names(columns, JOB_TABLE)
 
 
 def _flatten(value: Any) -> list[Any]:
     if isinstance(value, tuple):
         return [cell for part in value for cell in _flatten(part)]
     return [value]
-
-
-def _unique(cells: list[tuple[str, Any]]) -> dict[str, Any]:
-    row: dict[str, Any] = {}
-    for name, cell in cells:
-        while name in row:
-            name += "_"
-        row[name] = cell
-    return row
 
 
 def in_one_line(text: str) -> str:
@@ -163,12 +186,8 @@ def _join(texts: list[str], columns: Iterable[_TableColumn], style: str) -> str:
     if style == "tsv":
         return "\t".join(text.translate(_TSV_ESCAPES) for text in texts)
     if style == "csv":
-        return ",".join(map(_quoted, texts)) or '""'
+        return _join_csv(texts or [""])
     return "  ".join(map(_TableColumn.pad, columns, texts)).rstrip()
-
-
-def _quoted(text: str) -> str:
-    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
 
 
 def _readable_text(cell: Any) -> str:

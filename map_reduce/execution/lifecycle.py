@@ -35,7 +35,7 @@ def begin_task(function: Any, *, record_by_record: bool = False) -> TaskFunction
         return TaskFunction(SortingReduce(inner.call, function.key), inner.end)
     if isinstance(function, FormattingReduce):
         inner = begin_task(function.reduce)
-        formatted = FormattingReduce(inner.call, function.form)
+        formatted = FormattingReduce(inner.call, function.format)
 
         def end() -> Iterable[tuple[Any, Any]]:
             return ((key, formatted.text(key, result)) for key, result in inner.end())

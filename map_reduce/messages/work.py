@@ -67,8 +67,9 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     ref: BlockRef | None
     form: Literal["", "jsonl", "text", "csv", "lines", "csv-raw", "parquet"] = ""
     packing: Literal["", "gz", "zst"] = ""  # compression of that text
-    columns: tuple[tuple[str, str], ...] = ()  # see item_columns.py and csv_results.py in writers/
+    columns: tuple[tuple[str, str], ...] = ()  # see ``writers/columns.py``
     ends_with_columns: bool = False  # the last line of a job's CSV is no row, but ``FileColumns``
+    is_as_job: bool = False  # a pipeline has written this file as a job would
 
     @property
     def size_bytes(self) -> int:

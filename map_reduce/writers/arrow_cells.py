@@ -6,7 +6,7 @@ import enum
 from decimal import Decimal
 from typing import Any
 
-from map_reduce.writers.fields import fields_of
+from map_reduce.writers.columns import fields_of
 
 _INT64 = range(-(1 << 63), 1 << 63)
 

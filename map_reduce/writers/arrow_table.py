@@ -1,23 +1,16 @@
-"""Converts results to a table of Arrow.
-
-In a table, a key is a column, and so is a value. Tuples become several columns, such as ``key_0``
-and ``key_1``, or named like the fields of a named tuple; dicts and dataclasses become a column for
-each field. A column that a result lacks is null.
-"""
+"""Converts results to a table of Arrow. ``columns.py`` says which columns they have."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import is_dataclass
 from datetime import date
-from itertools import chain
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, shortened
-from map_reduce.writers.fields import fields_of
-from map_reduce.writers.formats import unwritable_error
-from map_reduce.writers.text import encode_lines
+from map_reduce.writers.columns import JOB_TABLE, name_columns, split_all
+from map_reduce.writers.text import valid_text
+from map_reduce.writers.unwritable import unwritable_error
 
 _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 
@@ -58,11 +51,8 @@ def build_table(
         ConfigError: the number of names is wrong, or pyarrow is not installed.
         OutputError: the values of a column have no common type; the message names the result.
     """
-    columns = _split_into_columns("key", keys)
-    for name, cells in _split_into_columns("value", values).items():
-        while name in columns:
-            name = f"value_{name}"
-        columns[name] = cells
+    cells = split_all(keys, "key") | split_all(values, "value", JOB_TABLE.divided_values)
+    columns = {name: cells[column] for column, name in name_columns(cells, JOB_TABLE).items()}
     if names and not keys:
         columns = {str(at): () for at in range(len(names))}
     return table_of_columns(
@@ -124,33 +114,7 @@ def _array_of_valid_text(cells: Sequence[Any]) -> Any:
     try:
         return exact_array(cells)
     except UnicodeEncodeError:  # half a surrogate pair, or an undecodable byte
-        return exact_array(
-            [
-                encode_lines([cell]).decode("utf-8", "replace") if isinstance(cell, str) else cell
-                for cell in cells
-            ]
-        )
-
-
-def _split_into_columns(name: str, cells: Sequence[Any]) -> dict[str, Sequence[Any]]:
-    """Return the columns by name."""
-    kinds = set(map(type, cells)) - {type(None)}
-    if kinds and all(issubclass(kind, tuple) for kind in kinds):
-        rows = [cell or () for cell in cells]
-        width = max(map(len, rows))
-        [fields, *others] = {getattr(kind, "_fields", None) for kind in kinds}
-        if others or not fields:
-            fields = [f"{name}_{at}" for at in range(width)]
-        return {
-            field: [row[at] if at < len(row) else None for row in rows]
-            for at, field in enumerate(fields)
-        }
-    if kinds and all(issubclass(kind, Mapping) or is_dataclass(kind) for kind in kinds):
-        records = [fields_of(cell) or {} for cell in cells]
-        fields = dict.fromkeys(chain.from_iterable(records))
-        if len(set(map(str, fields))) == len(fields):
-            return {str(field): [record.get(field) for record in records] for field in fields}
-    return {name: cells}
+        return exact_array([valid_text(cell) if isinstance(cell, str) else cell for cell in cells])
 
 
 def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:

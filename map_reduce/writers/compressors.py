@@ -16,7 +16,7 @@ class Compressor(Protocol):
 
 
 def make_compressor(packing: str) -> Compressor:
-    """Return a compressor for one of :data:`PACKINGS`. Raises ConfigError if it is not
+    """Return a compressor for one of ``formats.COMPRESSIONS``. Raises ConfigError if it is not
     installed."""
     if packing == "gz":
         import zlib

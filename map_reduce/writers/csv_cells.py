@@ -1,9 +1,9 @@
-"""Joins cells to a row of CSV, and recognises text that is unsafe in a spreadsheet."""
+"""Joins cells to rows of CSV, and recognises text that is unsafe in a spreadsheet."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 _FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
@@ -11,7 +11,10 @@ _FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
 
 _HARMLESS = r"[+-]|-[\d.,]+(?:[eE][+-]?\d+)?%?"
 
-_QUOTED_CHARACTERS = "\r\n;\t"
+SPREADSHEET_SEPARATORS = ";\t"
+"""In some countries, spreadsheets take these characters for the ends of columns."""
+
+_NUL_STAND_IN = "\udfff\ud800"
 
 
 class _EchoFile:
@@ -28,19 +31,26 @@ def looks_like_formula(text: str) -> bool:
 
 
 def csv_row_formatter(
-    also_quoted: str = "", *, quote_all: bool = False
-) -> Callable[[Iterable[Any]], str]:
-    """Return a function that writes cells as a row of CSV, with its line end.
+    also_quoted: str = SPREADSHEET_SEPARATORS, *, quote_all: bool = False, line_end: str = "\n"
+) -> Callable[[Sequence[str | None]], str]:
+    """Return a function that writes cells as a row of CSV.
 
     Args:
-        also_quoted: more characters for which a cell gets quotes.
+        also_quoted: a cell gets quotes for these characters, as for commas, quotes and line ends.
         quote_all: give all cells quotes.
     """
     import csv  # late: few jobs write CSV
 
-    # The csv module quotes text with these characters. They include semicolons and tabs, because in
-    # some countries spreadsheets take them for the ends of columns.
-    end = _QUOTED_CHARACTERS + also_quoted
+    end = "\r\n" + also_quoted  # the csv module quotes text with any of these characters
     quoting: Any = csv.QUOTE_ALL if quote_all else csv.QUOTE_MINIMAL
     write = csv.writer(_EchoFile(), lineterminator=end, quoting=quoting).writerow
-    return lambda cells: str(write(cells)).removesuffix(end) + "\n"
+
+    def format_row(cells: Sequence[str | None]) -> str:
+        try:
+            row: str = write(cells)
+        except csv.Error:  # Python 3.10 refuses NUL
+            row = write([cell and cell.replace("\0", _NUL_STAND_IN) for cell in cells])
+            row = row.replace(_NUL_STAND_IN, "\0")
+        return row.removesuffix(end) + line_end
+
+    return format_row

@@ -1,116 +1,125 @@
-"""Formats the results of a job as rows of CSV, and keeps track of their columns.
+"""Encodes results and items for CSV, and keeps track of the columns of a job's rows.
 
-A row has the cells of its key and then those of its value. Whether a file gets a header, and which
-columns it has, is known only after all tasks have ended. So rows are written as they come, and a
-:class:`RowShapes` notes what their cells mean. ``client/results/csv_headers.py`` uses that note.
+Whether a job's file gets a header, and which columns it has, is known only after all tasks have
+ended. So its rows are written as they come, and a :class:`RowShapes` notes what their cells mean.
+``client/results/alignment.py`` uses that note.
 """
 
 from __future__ import annotations
 
 import json
+import sys
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, groupby, repeat
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby, repeat
 from typing import Any
 
+from map_reduce.writers.columns import (
+    JOB,
+    SCALARS,
+    ResultColumn,
+    ResultRow,
+    fields_of,
+    split_item,
+    split_pair,
+)
 from map_reduce.writers.csv_cells import csv_row_formatter, looks_like_formula
-from map_reduce.writers.fields import fields_of
-from map_reduce.writers.formats import unwritable_error
+from map_reduce.writers.unwritable import (
+    CONVERT_ADVICE,
+    ENCODING_ERRORS,
+    unwritable_error,
+    unwritable_item_error,
+)
 from map_reduce.writers.values import UNKNOWN, json_encoder, to_scalar
 
-Shape = int | tuple[str, ...] | None
-"""The cells of a key or a value: None for a single one, the length of a tuple, or field names."""
+_SINGLE_CELLS = split_pair(0, 0, JOB)[0]
 
-RowShape = tuple[Shape, Shape]
+_NUMBERS = frozenset((int, float, bool))
 
-ResultColumn = tuple[str, str]
-"""The side, "key" or "value", and the name of a cell there."""
+_WITHOUT_NAMES = SCALARS | {tuple, list}
 
-_SINGLE_CELLS: RowShape = (None, None)
-
-_SCALARS = frozenset((str, int, float, bool, type(None)))
+_READS_NUL = sys.version_info >= (3, 11)
 
 
 class _ShapedLine(str):
     """The text of a row that is more than a single key and a single value."""
 
-    __slots__ = ("has_names", "shape")
+    __slots__ = ("columns", "has_names")
 
+    columns: tuple[ResultColumn, ...]
     has_names: bool
-    shape: RowShape
 
 
-def csv_result_formatter(*, raw: bool) -> Callable[[Any, Any], str]:
-    """Return the function that writes a result as a row. Nested values become JSON.
+def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
+    """Return the function that replaces the cells of a list by texts. Nested values become JSON.
 
     Args:
         raw: do not protect text that a spreadsheet could take for a formula.
     """
-    format_row, to_json = csv_row_formatter(), json_encoder()
+    to_json = json_encoder()
 
-    def format_cells(row: list[Any]) -> str:
-        for at, cell in enumerate(row):
-            if type(cell) in (int, float) or cell is None:
+    def to_texts(cells: list[Any]) -> list[str]:
+        for at, cell in enumerate(cells):
+            if type(cell) in _NUMBERS:
+                cells[at] = f"{cell}"
                 continue
-            if not isinstance(cell, str | int | float):
-                scalar = to_scalar(cell)
-                row[at] = cell = to_json(cell) if scalar is UNKNOWN else scalar
-            if not raw and isinstance(cell, str) and looks_like_formula(cell):
-                row[at] = f"'{cell}"
-        return format_row(row)
+            text = cell if type(cell) is str else to_scalar(cell)
+            if isinstance(text, str):
+                cells[at] = "'" + text if not raw and looks_like_formula(text) else text
+            else:
+                cells[at] = to_json(cell) if text is UNKNOWN else "" if text is None else str(text)
+        if not _READS_NUL:
+            _refuse_nul(cells)
+        return cells
 
-    def line(key: Any, value: Any) -> str:
-        if type(key) in _SCALARS and type(value) in _SCALARS and value is not None:
-            return format_cells([key, value])
+    return to_texts
+
+
+def _refuse_nul(texts: list[str]) -> None:
+    if "\0" in "".join(texts):
+        raise ValueError("before Python 3.11, a cell cannot contain a NUL character")
+
+
+def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
+    """Return the function that writes a result as a row. ``raw``: see :func:`_cell_encoder`."""
+    format_row, to_texts = csv_row_formatter(), _cell_encoder(raw=raw)
+
+    def encode(key: Any, value: Any) -> str:
         try:
-            key_shape, key_cells, key_has_names = _split(key)
-            value_shape, value_cells, value_has_names = _split(value)
-            shaped = _ShapedLine(format_cells([*key_cells, *value_cells]))
-        except (TypeError, ValueError, RecursionError) as error:
+            if type(key) in SCALARS and type(value) in SCALARS and value is not None:
+                return format_row(to_texts([key, value]))
+            columns, cells = split_pair(key, value, JOB)
+            line = _ShapedLine(format_row(to_texts(cells)))
+        except ENCODING_ERRORS as error:
             raise unwritable_error("a row of CSV", key, value, str(error)) from error
-        shaped.shape = key_shape, 0 if value is None else value_shape  # None fits all columns
-        shaped.has_names = key_has_names or value_has_names
-        return shaped
+        line.columns = columns[:-1] if value is None else columns  # None fits all columns
+        line.has_names = _calls_for_header(value) or _calls_for_header(key)
+        return line
 
-    return line
-
-
-def _split(value: Any) -> tuple[Shape, Iterable[Any], bool]:
-    """Return the shape and the cells of a key or a value, and whether it calls for a header.
-
-    A named tuple does not: like any tuple it is saved without one, and programs rely on that.
-    """
-    if type(value) in _SCALARS:
-        return None, (value,), False
-    if (fields := fields_of(value)) is None:
-        is_sequence = isinstance(value, tuple | list)
-        return (len(value), value, False) if is_sequence else (None, (value,), False)
-    names = tuple(map(str, fields))
-    if len(set(names)) < len(names):
-        raise ValueError(f"several columns would be named {max(names, key=names.count)!r}")
-    return names, fields.values(), not isinstance(value, tuple)
+    return encode
 
 
-def _list_columns(shape: RowShape) -> tuple[ResultColumn, ...]:
-    columns: list[ResultColumn] = []
-    for side, cells in zip(("key", "value"), shape, strict=True):
-        if isinstance(cells, int):
-            cells = tuple(f"{side}_{at}" for at in range(cells))
-        columns += ((side, field) for field in ((side,) if cells is None else cells))
-    return tuple(columns)
+def _calls_for_header(value: Any) -> bool:
+    """A named tuple does not: like any tuple it is saved without one, and programs rely on that."""
+    if type(value) in _WITHOUT_NAMES or isinstance(value, tuple):
+        return False
+    return fields_of(value) is not None
 
 
-def name_result_columns(columns: Iterable[ResultColumn]) -> dict[ResultColumn, str]:
-    """Return the columns of all rows in their order, with the names that a table gives them."""
-    unique = [*dict.fromkeys(columns)]
-    names: dict[str, ResultColumn] = {}
-    for side in ("key", "value"):
-        for column in [column for column in unique if column[0] == side] or [(side, side)]:
-            name = column[1]
-            while name in names:
-                name = f"{side}_{name}"
-            names[name] = column
-    return {column: name for name, column in names.items()}
+def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
+    """Return the function that converts an item to texts. ``raw``: see :func:`_cell_encoder`."""
+    to_texts = _cell_encoder(raw=raw)
+
+    def encode(item: Any) -> ResultRow:
+        columns, cells = split_item(item)
+        try:
+            if not _READS_NUL:
+                _refuse_nul([name for _, name in columns])
+            return columns, to_texts(cells)
+        except ENCODING_ERRORS as error:
+            raise unwritable_item_error("a row of CSV", item, str(error), CONVERT_ADVICE) from error
+
+    return encode
 
 
 class RowShapes:
@@ -122,18 +131,18 @@ class RowShapes:
 
     def __init__(self) -> None:
         self.has_names = False
-        self._numbers: dict[RowShape, int] = {}
-        self._runs = array("I")  # in turns: the number of a shape, and how many rows have it
+        self._numbers: dict[tuple[ResultColumn, ...], int] = {}
+        self._runs = array("I")  # in turns: the number of a layout, and how many rows have it
 
     def add(self, lines: Sequence[str]) -> None:
-        """Note more rows, as :func:`csv_result_formatter` has returned them."""
+        """Note more rows, as :func:`csv_result_encoder` has returned them."""
         self.has_names |= any(map(getattr, lines, repeat("has_names"), repeat(False)))
-        for shape, rows in groupby(map(getattr, lines, repeat("shape"), repeat(_SINGLE_CELLS))):
-            self._runs.extend((self._numbers.setdefault(shape, len(self._numbers)), len([*rows])))
+        for layout, rows in groupby(map(getattr, lines, repeat("columns"), repeat(_SINGLE_CELLS))):
+            self._runs.extend((self._numbers.setdefault(layout, len(self._numbers)), len([*rows])))
 
     def summarize(self) -> FileColumns:
         """Return the columns of the rows so far."""
-        return FileColumns([*map(_list_columns, self._numbers)], self._runs)
+        return FileColumns([*self._numbers], self._runs)
 
 
 class FileColumns:
@@ -148,10 +157,9 @@ class FileColumns:
         self.layouts = layouts
         self._runs = runs
 
-    def by_row(self) -> Iterator[tuple[ResultColumn, ...]]:
-        """Return the columns of each row in turn."""
-        layouts = map(self.layouts.__getitem__, self._runs[::2])
-        return chain.from_iterable(map(repeat, layouts, self._runs[1::2]))
+    def runs(self) -> Iterator[tuple[int, int]]:
+        """Return, for each run of rows in turn, its index of ``layouts`` and its length."""
+        return zip(self._runs[::2], self._runs[1::2], strict=True)
 
     def find_common(self) -> tuple[ResultColumn, ...]:
         """Return the columns that describe all rows, of which some can end early; or none."""

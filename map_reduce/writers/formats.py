@@ -1,34 +1,114 @@
-"""Names the formats in which results can be saved."""
+"""The table of the formats in which results can be saved.
+
+An *encoder* converts one result, or one item of a pipeline, and raises OutputError if the format
+cannot hold it. The *file kind* says what happens to the encoded values:
+
+    text      They are the file: each is a str with its line end, or bytes without one.
+    csv       They are rows. All files get the same columns and a header, if they are to have one.
+    parquet   They are cells. A file is written when the types of its columns are known.
+    pickle    There are none: the script pickles many results at once.
+
+No other module chooses by the name of a format. Tasks and the script look up their writers by the
+file kind, so a new format of text needs only its encoders and its row.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
-from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened, shown
+from map_reduce.errors import ConfigError, did_you_mean, shortened, shown
+from map_reduce.writers import text
 from map_reduce.writers.compressors import make_compressor
 
 Header = bool | Sequence[str] | None
 """Whether CSV files begin with a row of names, or these names; None leaves it to the results."""
 
-
-TEXT_FORMATS = ("jsonl", "text", "csv", "csv-raw", "lines")
-"""The formats that are text."""
-
-
-TASK_FORMATS = (*TEXT_FORMATS, "parquet")
-"""The formats in which reduce tasks can write their results."""
+FileKind = Literal["text", "csv", "parquet", "pickle"]
+ResultEncoder = Callable[[Any, Any], Any]
+ItemEncoder = Callable[[Any], Any]
 
 
-FORMATS = (*TASK_FORMATS, "pickle")
-"""All formats. Only the client writes pickles."""
+class FileFormat(NamedTuple):
+    """A row of :data:`FORMATS`.
 
+    Attributes:
+        encoders: makes the encoders for a key with its value, and for an item. It imports what
+            they need, since few runs need it. None if tasks cannot write the format.
+        library: a module that has to be installed.
+    """
+
+    suffix: str
+    kind: FileKind
+    encoders: Callable[[], tuple[ResultEncoder, ItemEncoder]] | None
+    has_header: bool = False
+    can_be_compressed: bool = True
+    library: str = ""
+
+
+def _csv_encoders(*, raw: bool) -> tuple[ResultEncoder, ItemEncoder]:
+    from map_reduce.writers.csv_results import csv_item_encoder, csv_result_encoder
+
+    return csv_result_encoder(raw=raw), csv_item_encoder(raw=raw)
+
+
+def _table_encoders() -> tuple[ResultEncoder, ItemEncoder]:
+    from map_reduce.writers.arrow_table import check_fits_table
+    from map_reduce.writers.items import item_to_table_row
+
+    return check_fits_table, item_to_table_row
+
+
+FORMATS = {
+    "jsonl": FileFormat("jsonl", "text", text.json_encoders),
+    "text": FileFormat("txt", "text", lambda: (text.result_to_text, text.item_to_line)),
+    "csv": FileFormat("csv", "csv", partial(_csv_encoders, raw=False), has_header=True),
+    "csv-raw": FileFormat("csv", "csv", partial(_csv_encoders, raw=True), has_header=True),
+    "lines": FileFormat("txt", "text", lambda: (text.result_to_lines, text.item_to_line)),
+    "parquet": FileFormat(
+        "parquet", "parquet", _table_encoders, can_be_compressed=False, library="pyarrow"
+    ),
+    "pickle": FileFormat("pickle", "pickle", None),
+}
+
+TASK_FORMATS = tuple(name for name, row in FORMATS.items() if row.encoders)
+"""The formats that tasks can write, and so those of ``save_as`` and of pipelines."""
 
 COMPRESSIONS = ("gz", "zst")
 """Suffixes for compressed formats, as in ``csv.gz``."""
 
 
-def check_format(format: str, allowed: tuple[str, ...] = FORMATS) -> None:
+def look_up_format(format: str) -> FileFormat:
+    """Return the row of a format, compressed or not."""
+    return FORMATS[split_format(format)[0]]
+
+
+def result_encoder(format: str) -> ResultEncoder:
+    """Return the encoder for a job's results, in one of :data:`TASK_FORMATS`."""
+    return _make_encoders(format)[0]
+
+
+def item_encoder(format: str) -> ItemEncoder:
+    """Return the encoder for a pipeline's items, in one of :data:`TASK_FORMATS`.
+
+    It returns copies, so later changes to an item do not reach the file.
+    """
+    return _make_encoders(format)[1]
+
+
+def _make_encoders(format: str) -> tuple[ResultEncoder, ItemEncoder]:
+    encoders = look_up_format(format).encoders
+    assert encoders is not None
+    return encoders()
+
+
+def as_item_format(format: str) -> str:
+    """Return the format under which files of items are stored: for them, "text" is "lines"."""
+    return "lines" + format[4:] if split_format(format)[0] == "text" else format
+
+
+def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None:
     """Raise ConfigError if this is not one of these formats, compressed or not."""
     base, dot, packing = str(format).partition(".")
     if base not in allowed or (dot and packing not in COMPRESSIONS):
@@ -38,15 +118,18 @@ def check_format(format: str, allowed: tuple[str, ...] = FORMATS) -> None:
             f"results can be saved as {', '.join(allowed)}, or compressed, as {packed}, not as "
             f"{format!r}{hint}"
         )
+    row = FORMATS[base]
     if packing:
-        if base == "parquet":
-            raise ConfigError("Parquet files are already compressed: save results as 'parquet'")
+        if not row.can_be_compressed:
+            raise ConfigError(
+                f"{base.title()} files are already compressed: save results as {base!r}"
+            )
         make_compressor(packing)
-    if base == "parquet":
+    if row.library:
         from importlib.util import find_spec  # late: few jobs need it
 
-        if find_spec("pyarrow") is None:
-            raise ConfigError("to save Parquet files, run pip install pyarrow")
+        if find_spec(row.library) is None:
+            raise ConfigError(f"to save {base.title()} files, run pip install {row.library}")
 
 
 def check_header(header: Header, format: str) -> None:
@@ -62,7 +145,7 @@ def check_header(header: Header, format: str) -> None:
             )
         if len(set(header)) < len(header):
             raise ConfigError(f"the names of columns must differ, but they are {header!r}")
-    if not is_csv(format):
+    if not look_up_format(format).has_header:
         raise ConfigError(
             f"only CSV files have a header, but the format is {format}; choose the format csv"
         )
@@ -84,28 +167,7 @@ def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Se
     return header
 
 
-def is_csv(format: str) -> bool:
-    """Whether this is a format of CSV, compressed or not."""
-    return split_format(format)[0] in ("csv", "csv-raw")
-
-
 def split_format(format: str) -> tuple[str, str]:
     """Return one of :data:`FORMATS`, and one of :data:`COMPRESSIONS` or ""."""
     base, _, packing = format.partition(".")
     return base, packing
-
-
-def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputError:
-    """Return the error for a result that cannot be written in a format."""
-    result = shortened(f"{key!r}: {value!r}")
-    return OutputError(
-        f"a result cannot be written as {target}: {reason}. It is {result}. Return another type "
-        'from reduce, or save the results in another format; "pickle" accepts nearly any type'
-    )
-
-
-def unwritable_item_error(target: str, item: Any, reason: str, advice: str) -> OutputError:
-    """Return the error for an item of a pipeline that cannot be written in a format."""
-    return OutputError(
-        f"an item cannot be written as {target}: {reason}. It is {shown(item, 100)}. {advice}"
-    )

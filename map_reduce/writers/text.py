@@ -1,91 +1,100 @@
-"""Formats results as lines of text.
-
-Two places use these formats: reduce tasks, if a job was started with ``save_as``
-(``execution/reduce/output_writer.py``), and the client, for results that it fetches
-(``client/results/save.py``).
-"""
+"""Encodes results and items as lines of text, for the formats of ``formats.py``."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from numbers import Number
 from typing import Any
 
-from map_reduce.writers.formats import unwritable_error
+import msgspec
 
-LineFormat = Callable[[Any, Any], str]
-"""Returns the text for a key and its result, with its line end. Raises OutputError."""
+from map_reduce.writers.unwritable import (
+    CONVERT_ADVICE,
+    ENCODING_ERRORS,
+    unwritable_error,
+    unwritable_item_error,
+)
 
 _LONE_SURROGATES = "[\ud800-\udc7f\udd00-\udfff]"
 
 
-def line_formatter(format: str) -> LineFormat:
-    """Return the function that writes a line, for one of :data:`TEXTS`."""
-    return _FORMATTERS[format]()
+def json_encoders() -> tuple[Callable[[Any, Any], str], Callable[[Any], bytes]]:
+    """Return the functions that write a result and an item as JSON.
 
+    The values are those of ``values.py``. msgspec is many times faster, but has other rules for
+    types that JSON lacks, so it gets only plain items.
+    """
+    from map_reduce.writers.values import is_plain_json, json_encoder  # late: it imports much
 
-def _jsonl() -> LineFormat:
-    from map_reduce.writers.values import json_encoder  # few jobs write JSON
+    encode_spaced, encode_compact = json_encoder(), json_encoder(compact=True)
+    encode_plain = msgspec.json.Encoder().encode
 
-    encode = json_encoder()
-
-    def line(key: Any, value: Any) -> str:
+    def encode_result(key: Any, value: Any) -> str:
         try:
-            return encode([key, value]) + "\n"
-        except (TypeError, ValueError, RecursionError) as error:
+            return encode_spaced([key, value]) + "\n"
+        except ENCODING_ERRORS as error:
             raise unwritable_error("JSON", key, value, str(error)) from error
 
-    return line
-
-
-def _text() -> LineFormat:
-    def line(key: Any, value: Any) -> str:
-        key_text = str(key)
-        text = f"{key_text}\t{value!s}"
-        if "\n" in text or "\r" in text:
-            raise unwritable_error("a line of text", key, value, "it contains a line end")
-        if "\t" in key_text:
-            raise unwritable_error(
-                "a line of text",
-                key,
-                value,
-                "the key contains a tab, which separates keys from values",
-            )
-        return text + "\n"
-
-    return line
-
-
-def _csv(*, raw: bool = False) -> LineFormat:
-    from map_reduce.writers.csv_results import csv_result_formatter  # late: few jobs write CSV
-
-    return csv_result_formatter(raw=raw)
-
-
-def _lines() -> LineFormat:
-    def line(key: Any, value: Any) -> str:
-        lines = (value,) if isinstance(value, str) else value
+    def convert(item: Any) -> bytes:
         try:
-            if not isinstance(lines, list | tuple):
-                raise TypeError(f"it is of type {type(value).__name__}")
-            text = "\n".join([*lines, ""])
-        except TypeError as error:
-            reason = f"neither a str nor a list of them: {error}"
-            raise unwritable_error("lines", key, value, reason) from error
-        if text.count("\n") != len(lines) or "\r" in text:
-            raise unwritable_error("lines", key, value, "it contains a line end")
-        return text
+            return encode_compact(item).encode()
+        except ENCODING_ERRORS as error:
+            raise unwritable_item_error("JSON", item, str(error), CONVERT_ADVICE) from error
 
-    return line
+    def encode_item(item: Any) -> bytes:
+        try:
+            if is_plain_json(item):
+                return encode_plain(item)
+        except ENCODING_ERRORS:  # such as half a surrogate pair
+            return convert(item)
+        return convert(item)
+
+    return encode_result, encode_item
 
 
-_FORMATTERS: dict[str, Callable[[], LineFormat]] = {
-    "jsonl": _jsonl,
-    "text": _text,
-    "csv": _csv,
-    "csv-raw": lambda: _csv(raw=True),
-    "lines": _lines,
-}
+def result_to_text(key: Any, value: Any) -> str:
+    """Return the line ``key<TAB>value``."""
+    key_text = str(key)
+    text = f"{key_text}\t{value!s}"
+    if "\n" in text or "\r" in text:
+        raise unwritable_error("a line of text", key, value, "it contains a line end")
+    if "\t" in key_text:
+        reason = "the key contains a tab, which separates keys from values"
+        raise unwritable_error("a line of text", key, value, reason)
+    return text + "\n"
+
+
+def result_to_lines(key: Any, value: Any) -> str:
+    """Return a value that is a text, or a list of texts, as lines."""
+    lines = (value,) if isinstance(value, str) else value
+    try:
+        if not isinstance(lines, list | tuple):
+            raise TypeError(f"it is of type {type(value).__name__}")
+        text = "\n".join([*lines, ""])
+    except TypeError as error:
+        reason = f"neither a str nor a list of them: {error}"
+        raise unwritable_error("lines", key, value, reason) from error
+    if text.count("\n") != len(lines) or "\r" in text:
+        raise unwritable_error("lines", key, value, "it contains a line end")
+    return text
+
+
+def item_to_line(item: Any) -> str:
+    """Return a text or a number as a line."""
+    if isinstance(item, str):
+        if "\n" not in item and "\r" not in item:
+            return item + "\n"
+        reason = "it contains a line end"
+    elif isinstance(item, Number):
+        try:
+            return f"{item!s}\n"
+        except ValueError as error:  # too many digits
+            reason = str(error)
+    else:
+        reason = f"it is of type {type(item).__name__}, not a str or a number"
+    advice = 'Convert it to one line of text with map(), or save the items as "jsonl"'
+    raise unwritable_item_error("a line", item, reason, advice)
 
 
 def encode_lines(lines: list[str]) -> bytes:
@@ -99,3 +108,10 @@ def encode_lines(lines: list[str]) -> bytes:
         return text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
         return re.sub(_LONE_SURROGATES, "\ufffd", text).encode("utf-8", "surrogateescape")
+
+
+def valid_text(text: str) -> str:
+    """Return a plain str, with the replacement character for all that is not valid Unicode."""
+    if type(text) is str and text.isascii():
+        return text
+    return encode_lines([text]).decode("utf-8", "replace")

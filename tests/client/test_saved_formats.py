@@ -22,7 +22,8 @@ from hypothesis import strategies as st
 
 from map_reduce.cli.output import write_results
 from map_reduce.errors import OutputError
-from map_reduce.writers.text import encode_lines, line_formatter
+from map_reduce.writers.formats import result_encoder
+from map_reduce.writers.text import encode_lines
 from map_reduce.writers.values import json_encoder
 
 
@@ -32,7 +33,7 @@ def read_csv(text: str) -> list[list[str]]:
 
 @given(st.lists(st.lists(st.text(alphabet="a,;\"'\r\n\t =é"), min_size=1), min_size=1))
 def test_csv_round_trips(rows: list[list[str]]) -> None:
-    line = line_formatter("csv-raw")
+    line = result_encoder("csv-raw")
     assert read_csv("".join(line(row[0], row[1:]) for row in rows)) == rows
 
 
@@ -52,9 +53,9 @@ def test_csv_round_trips(rows: list[list[str]]) -> None:
     ],
 )
 def test_text_is_not_read_as_a_formula(text: str) -> None:
-    [[key, value]] = read_csv(line_formatter("csv")(text, 1))
+    [[key, value]] = read_csv(result_encoder("csv")(text, 1))
     assert (key, value) == (f"'{text}", "1")
-    assert read_csv(line_formatter("csv-raw")(text, 1)) == [[text, "1"]]
+    assert read_csv(result_encoder("csv-raw")(text, 1)) == [[text, "1"]]
 
 
 @pytest.mark.parametrize(
@@ -62,12 +63,12 @@ def test_text_is_not_read_as_a_formula(text: str) -> None:
     [-5, -2.5, -1e-9, "-5", "-1,5", "-12.5%", "-1.5e+7", "-", "+", "a=b", "x@y.org", "", "'=1"],
 )
 def test_numbers_stay_numbers_and_other_text_as_it_is(value: Any) -> None:
-    assert read_csv(line_formatter("csv")("key", value)) == [["key", str(value)]]
+    assert read_csv(result_encoder("csv")("key", value)) == [["key", str(value)]]
 
 
 def test_semicolons_are_quoted() -> None:
     """Where the decimal point is a comma, spreadsheets take them for the ends of columns."""
-    assert line_formatter("csv")("a;=1+1", 1) == '"a;=1+1",1\n'
+    assert result_encoder("csv")("a;=1+1", 1) == '"a;=1+1",1\n'
 
 
 class Colour(enum.Enum):
@@ -136,20 +137,20 @@ def test_values_are_what_people_expect(value: Any, as_json: Any, as_csv: str | N
     if type(value) is dict:
         as_json = {"('a', 1)": 2, "3": 4, "2024-01-31": 5, "null": 6, "7": 8}
     for nested, expected in ((value, as_json), ([1, {"a": value}], [1, {"a": as_json}])):
-        text = line_formatter("jsonl")("key", nested)
+        text = result_encoder("jsonl")("key", nested)
         assert json.loads(text, parse_constant=pytest.fail) == ["key", expected]
         assert text.endswith("\n")
     if as_csv is not None:
-        assert read_csv(line_formatter("csv")("key", value)) == [["key", as_csv]]
+        assert read_csv(result_encoder("csv")("key", value)) == [["key", as_csv]]
 
 
 def test_short_floats_have_their_own_digits() -> None:
     numpy = pytest.importorskip("numpy")
     value = numpy.float32(0.1)
     rows = numpy.array([[0.1, 2], [3, math.nan]], "float32")
-    assert line_formatter("jsonl")("a", value) == '["a", 0.1]\n'
-    assert line_formatter("jsonl")(value, rows) == "[0.1, [[0.1, 2.0], [3.0, null]]]\n"
-    assert line_formatter("csv")("a", value) == "a,0.1\n"
+    assert result_encoder("jsonl")("a", value) == '["a", 0.1]\n'
+    assert result_encoder("jsonl")(value, rows) == "[0.1, [[0.1, 2.0], [3.0, null]]]\n"
+    assert result_encoder("csv")("a", value) == "a,0.1\n"
 
 
 @pytest.mark.parametrize(
@@ -157,7 +158,7 @@ def test_short_floats_have_their_own_digits() -> None:
 )
 def test_decimals_keep_all_digits(digits: str) -> None:
     value = decimal.Decimal(digits)
-    line = line_formatter("jsonl")("key", {"a": [value, math.nan], value: "é"})
+    line = result_encoder("jsonl")("key", {"a": [value, math.nan], value: "é"})
     assert line == f'["key", {{"a": [{digits}, null], "{digits}": "é"}}]\n'
     out = io.TextIOWrapper(io.BytesIO(), "ascii")
     write_results([("ü", value)], out, as_json=True)
@@ -169,13 +170,13 @@ def test_an_unsupported_value_is_reported_with_its_key() -> None:
     for format in ("jsonl", "csv"):
         for value in (b"bytes", 1j, object()):
             with pytest.raises(OutputError, match="'key'"):
-                line_formatter(format)("key", value)
+                result_encoder(format)("key", value)
 
 
 @pytest.mark.parametrize("half", ["\ud83d", "nice \ud83d", "\ude00 nice"])
 @pytest.mark.parametrize("format", ["jsonl", "text", "csv", "csv-raw", "lines"])
 def test_a_lone_surrogate_is_preserved(half: str, format: str) -> None:
-    line = line_formatter(format)
+    line = result_encoder(format)
     data = encode_lines([line("a", "first"), line("b", half), line("c", "é")]).decode()
     assert len(data.splitlines()) == 3
     if format == "jsonl":
@@ -186,7 +187,7 @@ def test_a_lone_surrogate_is_preserved(half: str, format: str) -> None:
 
 def test_bytes_that_were_escaped_are_written_as_they_were() -> None:
     text = b"caf\xe9".decode("utf-8", "surrogateescape")
-    assert encode_lines([line_formatter("lines")("key", text)]) == b"caf\xe9\n"
+    assert encode_lines([result_encoder("lines")("key", text)]) == b"caf\xe9\n"
 
 
 JSON = st.recursive(

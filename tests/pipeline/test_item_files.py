@@ -19,12 +19,13 @@ from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import OutputError
 from map_reduce.execution.batches import read_batches
-from map_reduce.execution.pipeline.files import item_encoder, open_file_writer
+from map_reduce.execution.pipeline.files import open_file_writer
 from map_reduce.files import Csv, Files, JsonLines, Parquet
 from map_reduce.jobs.scheduling.stored import part_bytes
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import new_digest
-from map_reduce.writers.items import check_item_format, items_to_table
+from map_reduce.writers.formats import item_encoder
+from map_reduce.writers.items import items_to_table
 
 READERS = {"jsonl": JsonLines, "csv": Csv, "csv-raw": Csv, "parquet": Parquet}
 TEXT_FORMATS = ["jsonl", "csv", "csv-raw", "lines", "text"]
@@ -59,7 +60,6 @@ def link(ref, path):
 @pytest.fixture
 def save(tmp_path):
     def save(format, *tasks, batch=1000):
-        check_item_format(format)
         shutil.rmtree(tmp_path / "out", ignore_errors=True)
         parts = [
             write_part(items, format, tmp_path / f"task-{number}", batch)

@@ -21,7 +21,7 @@ from map_reduce.readers import placeholders
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.testing import sequential
 from map_reduce.writers.arrow_table import build_table
-from map_reduce.writers.text import line_formatter
+from map_reduce.writers.formats import result_encoder
 
 FINE = pd.Timestamp("2024-03-09 12:30:00.000007001", tz="Europe/Oslo")
 NAIVE = FINE.tz_localize(None)
@@ -86,7 +86,7 @@ def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
                 use(cell)
         for form in ("jsonl", "csv", "text"):
             with pytest.raises((OutputError, ValueError), match="column 'x'"):
-                line_formatter(form)("k", cell)
+                result_encoder(form)("k", cell)
         with pytest.raises(OutputError, match="column 'x'"):
             build_table(["k"], [cell])
 

@@ -38,8 +38,8 @@ from map_reduce.files import Parquet
 from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.tables import rows as tables
 from map_reduce.writers.arrow_table import build_table
+from map_reduce.writers.formats import result_encoder
 from map_reduce.writers.pandas_frames import to_pandas
-from map_reduce.writers.text import line_formatter
 
 DAY = date(2024, 3, 9)
 NOON = datetime(2024, 3, 9, 12, 30, 0, 7)
@@ -501,11 +501,11 @@ def test_results_as_text(value: Any, as_json: Any, as_csv: Any) -> None:
     for form, expected in (("jsonl", as_json), ("csv", as_csv)):
         if expected is BAD:
             with pytest.raises(OutputError, match="It is 'k': "):
-                line_formatter(form)("k", value)
+                result_encoder(form)("k", value)
         elif form == "csv":
-            assert line_formatter(form)("k", value) == f"k,{expected}\n"
+            assert result_encoder(form)("k", value) == f"k,{expected}\n"
         else:
-            assert json.loads(line_formatter(form)("k", value)) == ["k", expected]
+            assert json.loads(result_encoder(form)("k", value)) == ["k", expected]
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,8 @@ import numpy as np
 import pytest
 
 from map_reduce.errors import ConfigError, OutputError
-from map_reduce.writers.items import check_item_format, items_to_table, json_item_encoder
+from map_reduce.writers.formats import TASK_FORMATS, check_format, item_encoder
+from map_reduce.writers.items import items_to_table
 from map_reduce.writers.values import json_encoder
 
 Point = namedtuple("Point", "x y")
@@ -94,7 +95,7 @@ def test_errors_show_the_row():
 )
 def test_json_has_the_values_of_a_job_s_files(value):
     for item in (value, {"a": [value], "b": 1}):
-        line = json_item_encoder()(item)
+        line = item_encoder("jsonl")(item)
         expected = json.loads(json_encoder()(item), parse_float=Decimal)
         assert repr(json.loads(line, parse_float=Decimal)) == repr(expected)
         assert b"\n" not in line
@@ -104,4 +105,4 @@ def test_json_has_the_values_of_a_job_s_files(value):
 @pytest.mark.parametrize("format", ["pickle", "parquet.gz", "csv.bz2", "json", None])
 def test_other_formats_are_refused(format):
     with pytest.raises(ConfigError):
-        check_item_format(format)
+        check_format(format, TASK_FORMATS)

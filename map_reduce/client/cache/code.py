@@ -126,6 +126,8 @@ def _describe_end(output: plan.StageOutput) -> str:
             return "pairs"
         case plan.StoreItems(with_origins=True):
             return "items with origins"
+        case plan.WriteResults():
+            return f"results as {output.format.partition('.')[0]}"
         case plan.WriteFiles():
             return f"items as {output.format.partition('.')[0]}"
         case plan.CountItems():

@@ -38,7 +38,7 @@ from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options, check_combiner, check_options
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.user_warnings import one_run
-from map_reduce.writers.formats import check_header
+from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
 
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
@@ -496,9 +496,8 @@ class Pipeline(Generic[T_co]):
             OutputError: the folder is not empty, or an item cannot be written in this format.
         """
         from map_reduce.client.results import destinations
-        from map_reduce.writers import items as item_formats
 
-        item_formats.check_item_format(format)
+        check_format(format, TASK_FORMATS)
         check_header(header, format)
         destinations.open_destination(folder, storage_options).check()
         handle = self.start(save_as=format)
@@ -515,9 +514,7 @@ class Pipeline(Generic[T_co]):
         """
         if not save_as:
             return self._run("start()", plan.StoreItems(), name)
-        from map_reduce.writers import items as item_formats
-
-        item_formats.check_item_format(save_as)
+        check_format(save_as, TASK_FORMATS)
         return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
 
     def explain(self) -> str:
@@ -547,6 +544,11 @@ class Pipeline(Generic[T_co]):
             options = merge_options(options, other._options)
         step = kind(name, find_user_line(), tuple(inputs), *fields)
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
+
+    def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
+        """Start a pipeline of pairs whose tasks write the files that a job would write."""
+        check_format(save_as, TASK_FORMATS)
+        return self._run(name_call("save", save_as), plan.WriteResults(save_as))
 
     def _plan(self, action: str, output: plan.StageOutput) -> Planned:
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)

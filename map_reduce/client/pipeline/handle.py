@@ -14,7 +14,7 @@ from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.errors import JobError
 from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
-from map_reduce.writers.formats import check_header
+from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 T = TypeVar("T")
 
@@ -96,9 +96,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
         default = "csv" if header else "jsonl"
         if format:
-            from map_reduce.writers import items as item_formats
-
-            item_formats.check_item_format(format)
+            check_format(format, TASK_FORMATS)
         destination = destinations.open_destination(folder, storage_options)
         destination.check()
         with self._waiting(timeout_s) as start_s:
@@ -108,7 +106,7 @@ class PipelineHandle(JobControl, Generic[T]):
             self._check_not_released()
             status = self._await_success(start_s, timeout_s)
         saved_as = saved_format(status)
-        format = "lines" + format[4:] if format.startswith("text") else format
+        format = format if format == saved_as else as_item_format(format)
         check_header(header, saved_as or format or default)
         destinations.warn_of_misleading_name(folder, saved_as or format or default)
         if saved_as:

@@ -15,16 +15,7 @@ from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_address, is_address
 from map_reduce.util.redaction import redact_address
 from map_reduce.util.user_warnings import warn
-from map_reduce.writers.formats import split_format
-
-_FORMATS_BY_SUFFIX = {
-    "csv": ("csv", "csv-raw"),
-    "json": ("jsonl",),
-    "jsonl": ("jsonl",),
-    "parquet": ("parquet",),
-    "txt": ("text", "lines"),
-}
-"""The formats that the name of a file promises."""
+from map_reduce.writers.formats import FORMATS, TASK_FORMATS, split_format
 
 
 def open_destination(
@@ -63,7 +54,9 @@ def open_destination(
 def warn_of_misleading_name(folder: str | os.PathLike[str], format: str) -> None:
     """Warn if a folder has the name of a file in another format."""
     name = os.fspath(folder).rstrip("/")
-    promised = _FORMATS_BY_SUFFIX.get(name.rpartition(".")[2].lower(), ())
+    suffix = name.rpartition(".")[2].lower()
+    suffix = "jsonl" if suffix == "json" else suffix
+    promised = [form for form in TASK_FORMATS if FORMATS[form].suffix == suffix]
     if promised and split_format(format)[0] not in promised:
         warn(
             f"{name!r} becomes a folder, and the files in it have the format {format}; for "

@@ -24,11 +24,20 @@ from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
+from map_reduce.writers.columns import JOB, ColumnRule
 from map_reduce.writers.compressors import make_compressor
-from map_reduce.writers.formats import Header, is_csv, split_format, unwritable_error
-from map_reduce.writers.text import encode_lines, line_formatter
+from map_reduce.writers.formats import (
+    FileKind,
+    Header,
+    look_up_format,
+    result_encoder,
+    split_format,
+)
+from map_reduce.writers.text import encode_lines
+from map_reduce.writers.unwritable import unwritable_error
 
-_SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
+NamedFiles = Iterable[tuple[str, Path]]
+"""The final names of files, and where they are written."""
 
 Encoder = Callable[[Path, ResultPairs], bytes]
 """Returns the bytes that add these pairs to this file."""
@@ -57,23 +66,17 @@ def save(
         Exception: any exception that ``parts`` or ``by`` raises.
     """
     form, packing = split_format(format)
-    csv_rows = _CsvRows(form) if is_csv(form) else None
-    encode = _encoder(form) if csv_rows is None else csv_rows.encode
+    files = _SCRIPT_WRITERS[look_up_format(form).kind](form)
     if header and by is None:
         parts = _at_least_one(parts, ())
     with destination:
         try:
-            written: Iterable[tuple[str, Path]]
+            written: NamedFiles
             if by is None:
-                written = _write_by_part(parts, destination, format, encode)
+                written = _write_by_part(parts, destination, format, files.encode)
             else:
-                written = _write_by_key(parts, destination, format, encode, by).items()
-            if form == "parquet":
-                written = _convert_to_parquet([*written])
-            elif csv_rows is not None:
-                written = [*written]
-                csv_rows.finish([path for _, path in written], header)
-            for name, path in written:
+                written = _write_by_key(parts, destination, format, files.encode, by).items()
+            for name, path in files.finish(written, header):
                 _compress(path, packing)
                 destination.complete(name)
         except OSError as error:
@@ -81,14 +84,30 @@ def save(
         return destination.publish()
 
 
-class _CsvRows:
-    """Formats rows for several files, and keeps their columns for the header."""
+class _PlainFiles:
+    """Encodes results as text, or else as pickles. The files then need no change."""
+
+    def __init__(self, form: str) -> None:
+        self._line = result_encoder(form) if look_up_format(form).encoders else None
+
+    def encode(self, path: Path, pairs: ResultPairs) -> bytes:
+        line = self._line
+        if line is None:
+            return _pickle_pairs(pairs)
+        return encode_lines([line(key, value) for key, value in pairs])
+
+    def finish(self, written: NamedFiles, header: Header) -> NamedFiles:
+        return written
+
+
+class _CsvFiles:
+    """Keeps the columns of the rows, for the header."""
 
     def __init__(self, form: str) -> None:
         from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
 
         self._form = form
-        self._line = line_formatter(form)
+        self._line = result_encoder(form)
         self._shapes: defaultdict[Path, RowShapes] = defaultdict(RowShapes)
 
     def encode(self, path: Path, pairs: ResultPairs) -> bytes:
@@ -96,12 +115,50 @@ class _CsvRows:
         self._shapes[path].add(lines)
         return encode_lines(lines)
 
-    def finish(self, paths: list[Path], header: Header) -> None:
+    def finish(self, written: NamedFiles, header: Header) -> NamedFiles:
+        written = [*written]
         if header or any(shapes.has_names for shapes in self._shapes.values()):
-            from map_reduce.client.results import csv_headers
+            from map_reduce.client.results.alignment import align_csv  # late: it imports csv
 
-            files = {path: self._shapes[path].summarize() for path in paths}
-            csv_headers.add_headers(files, self._form, header)
+            files = {path: self._shapes[path].summarize() for _, path in written}
+            align_csv(files, self._form, header, JOB)
+        return written
+
+
+class _ParquetFiles:
+    """Writes pickles, and converts them when the types of all columns can be known."""
+
+    def __init__(self, form: str) -> None:
+        self.encode = _PlainFiles("pickle").encode
+
+    def finish(self, written: NamedFiles, header: Header) -> NamedFiles:
+        from map_reduce.writers.arrow_table import build_table  # late: few jobs save Parquet
+        from map_reduce.writers.parquet import align_schemas, write_parquet
+
+        def tables(path: Path) -> Iterator[Any]:
+            with open(path, "rb") as file:
+                while file.peek(1):
+                    pairs = unpickle_next(file)
+                    yield build_table([key for key, _ in pairs], [value for _, value in pairs])
+
+        written = [*written]
+        for _, path in written:
+            converted = path.with_name(f".{path.name}.parquet.unfinished")
+            try:
+                write_parquet(converted, partial(tables, path))
+                converted.replace(path)
+            finally:
+                converted.unlink(missing_ok=True)
+        align_schemas([path for _, path in written])
+        return written
+
+
+_SCRIPT_WRITERS: dict[FileKind, type[_PlainFiles | _CsvFiles | _ParquetFiles]] = {
+    "text": _PlainFiles,
+    "csv": _CsvFiles,
+    "parquet": _ParquetFiles,
+    "pickle": _PlainFiles,
+}
 
 
 def _at_least_one(items: Iterable[T], default: T) -> Iterator[T]:
@@ -149,61 +206,56 @@ def _write_by_key(
     return paths
 
 
-def save_job_files(
-    parts: Iterable[OutputPart],
-    destination: Destination,
-    format: str,
-    access: Session,
-    header: Header,
-) -> list[Any]:
-    """Fetch the files of a job with ``save_as``, and give those of CSV their header, if any.
-
-    Raises as :func:`save_task_files`, and ConfigError if ``header`` has a wrong number of names.
-    """
-    if not is_csv(format):
-        return save_task_files(parts, destination, format, access)
-    from map_reduce.client.results import csv_headers
-
-    listed = [*parts]
-
-    def add_headers(paths: list[Path]) -> None:
-        columns = map(csv_headers.read_columns, paths, listed)
-        csv_headers.add_headers(dict(zip(paths, columns, strict=True)), format, header)
-
-    has_header = header or any(part.ends_with_columns for part in listed)
-    return save_task_files(listed, destination, format, access, add_headers if has_header else None)
-
-
 def save_task_files(
     parts: Iterable[OutputPart],
     destination: Destination,
     format: str,
     access: Session,
-    align: Callable[[list[Path]], None] | None = None,
+    header: Header = None,
+    rule: ColumnRule = JOB,
 ) -> list[Any]:
-    """Fetch each part into its own file; the parts are already in this format.
-
-    ``align`` gives the fetched files the same columns; by default only Parquet files get them. It
-    has to replace a file to change it, because the file can be a hard link.
+    """Fetch each part, which is in this format, into its own file. All get the same columns.
 
     Raises:
-        OutputError: a file cannot be written.
+        OutputError: a file cannot be written, or the files can have no common columns.
+        ConfigError: ``header`` has a wrong number of names.
         ClusterError: no node that answers has a part.
         Exception: any exception that ``parts`` raises.
     """
+    listed: list[OutputPart] = []
+    if look_up_format(format).kind != "text":
+        parts = listed = [*parts]
     with destination:
         try:
-            written: Iterable[tuple[str, Path]] = _fetch_parts(parts, destination, format, access)
-            if align is not None:
-                written = [*written]
-                align([path for _, path in written])
-            elif format == "parquet":  # each task knows only the columns of its own results
-                written = _align_columns([*written])
+            written: NamedFiles = _fetch_parts(parts, destination, format, access)
+            if listed:
+                written = align_if_needed(written, listed, format, header, rule)
             for name, _ in written:
                 destination.complete(name)
         except OSError as error:
             raise save_error(destination, error) from error
         return destination.publish()
+
+
+def align_if_needed(
+    written: NamedFiles, parts: list[OutputPart], format: str, header: Header, rule: ColumnRule
+) -> NamedFiles:
+    """Give the files of these parts the same columns and their header. Raises as
+    :func:`save_task_files`."""
+    kind = look_up_format(format).kind
+    if kind == "csv" and not rule.has_header:
+        is_needed = bool(header) or any(part.ends_with_columns for part in parts)
+    else:
+        is_needed = (kind != "text" and len(parts) > 1) or (
+            kind == "csv" and header not in (None, True)
+        )
+    if is_needed:
+        from map_reduce.client.results.alignment import align_parts  # late: it imports csv
+
+        written = [*written]
+        files = {path: part for (_, path), part in zip(written, parts, strict=True)}
+        align_parts(files, format, header, rule)
+    return written
 
 
 def _fetch_parts(
@@ -261,7 +313,7 @@ def _escape(match: re.Match[str]) -> str:
 
 def _suffix(format: str) -> str:
     form, packing = split_format(format)
-    return ".".join(filter(None, (_SUFFIXES.get(form, form), packing)))
+    return ".".join(filter(None, (look_up_format(form).suffix, packing)))
 
 
 def part_name(number: int, format: str) -> str:
@@ -282,40 +334,6 @@ def _compress(path: Path, packing: str) -> None:
         packed.replace(path)
     finally:
         packed.unlink(missing_ok=True)
-
-
-def _convert_to_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow_table import build_table
-    from map_reduce.writers.parquet import write_parquet
-
-    def tables(path: Path) -> Iterator[Any]:
-        with open(path, "rb") as file:
-            while file.peek(1):
-                pairs = unpickle_next(file)
-                yield build_table([key for key, _ in pairs], [value for _, value in pairs])
-
-    for _, path in written:
-        converted = path.with_name(f".{path.name}.parquet.unfinished")
-        try:
-            write_parquet(converted, partial(tables, path))
-            converted.replace(path)
-        finally:
-            converted.unlink(missing_ok=True)
-    return _align_columns(written)
-
-
-def _align_columns(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.parquet import align_schemas
-
-    align_schemas([path for _, path in written])
-    return written
-
-
-def _encoder(form: str) -> Encoder:
-    if form in ("pickle", "parquet"):  # Parquet files are made from pickles
-        return lambda _, pairs: _pickle_pairs(pairs)
-    line = line_formatter(form)
-    return lambda _, pairs: encode_lines([line(key, value) for key, value in pairs])
 
 
 def _pickle_pairs(pairs: ResultPairs) -> bytes:

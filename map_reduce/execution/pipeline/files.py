@@ -1,36 +1,47 @@
-"""Writes the items of one task as a file, which ``client/pipeline/saving.py`` fetches."""
+"""Writes the items of one task as a file, which ``client/results/save.py`` fetches."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.execution.reduce.formatting import OutputCompression, OutputFormat
-from map_reduce.execution.reduce.output_writer import ResultWriter, TableWriter, TextWriter
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.reduce.output_writer import (
+    RESULT_WRITERS,
+    ResultWriter,
+    TableWriter,
+    TextWriter,
+)
 from map_reduce.messages.work import OutputPart
-from map_reduce.writers import items
-from map_reduce.writers.formats import split_format
-from map_reduce.writers.item_columns import (
+from map_reduce.writers.columns import (
     EMPTY_COLUMN,
+    PIPELINE,
     ColumnUnion,
-    ItemColumn,
-    columns_to_report,
+    ResultColumn,
+    columns_of_names,
     name_columns,
+)
+from map_reduce.writers.csv_cells import looks_like_formula
+from map_reduce.writers.formats import (
+    FileKind,
+    as_item_format,
+    item_encoder,
+    look_up_format,
+    result_encoder,
 )
 from map_reduce.writers.text import encode_lines
 
 
-def item_encoder(format: str) -> Callable[[Any], Any]:
-    """Return the function that encodes an item for a file. It raises OutputError if it cannot."""
-    form, _ = split_format(format)
-    if form == "jsonl":
-        return items.json_item_encoder()
-    if form in ("csv", "csv-raw"):
-        return items.csv_item_encoder(raw=form == "csv-raw")
-    return items.item_to_table_row if form == "parquet" else items.item_to_line
+def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
+    """Return the function that encodes an item; for results, it keeps the key beside the text."""
+    if not isinstance(output, plan.WriteResults):
+        return item_encoder(output.format)
+    encode = result_encoder(output.format)
+    return lambda pair: (pair[0], encode(*pair))
 
 
 def open_file_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
@@ -38,34 +49,36 @@ def open_file_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
 
     For Parquet, its ``finish`` raises OutputError if the values of a column have no common type.
     """
-    form, packing = cast("tuple[OutputFormat, OutputCompression]", split_format(format))
-    if form == "jsonl":
-        return _JsonWriter(path, form, packing, digests=digests)
-    if form in ("csv", "csv-raw"):
-        return _CsvWriter(path, form, packing, digests=digests)
-    if form == "parquet":
-        return _ParquetWriter(path)
-    return TextWriter(path, "lines", packing, digests=digests)
+    return _WRITERS[look_up_format(format).kind](path, as_item_format(format), digests=digests)
 
 
-class _JsonWriter(TextWriter):
-    """Its values are bytes without line ends."""
+def open_result_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
+    """Return the writer of a job, whose parts tell the client that they are not of items."""
+    writer = RESULT_WRITERS[look_up_format(format).kind](path, format, digests=digests)
+    writer.is_as_job = True
+    return writer
 
-    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        return b"\n".join([*values, b""])
+
+def _columns_to_report(columns: Iterable[ResultColumn]) -> tuple[ResultColumn, ...]:
+    """Return the columns for a task's part, or none if the names in its file say the same.
+
+    Parts are kept in the job's records, which have little room.
+    """
+    columns = tuple(columns)
+    fields = [field for _, field in columns]
+    is_plain = columns == columns_of_names(fields) and not any(map(looks_like_formula, fields))
+    return () if is_plain else columns
 
 
 class _CsvWriter(TextWriter):
     """Its values are rows of text. The header names the columns of the first batch; if later rows
     have more, the file is written again at the end."""
 
-    def __init__(
-        self, path: Path, form: OutputFormat, packing: OutputCompression, *, digests: bool
-    ) -> None:
-        super().__init__(path, form, packing, digests=digests)
+    def __init__(self, path: Path, format: str, *, digests: bool) -> None:
+        super().__init__(path, format, digests=digests)
         self._union = ColumnUnion()
-        self._header: tuple[ItemColumn, ...] = ()
-        self._format_row: Callable[[Iterable[Any]], str] | None = None
+        self._header: tuple[ResultColumn, ...] = ()
+        self._format_row: Callable[[Sequence[Any]], str] | None = None
 
     def flush(self) -> None:
         if self.values:
@@ -76,49 +89,70 @@ class _CsvWriter(TextWriter):
             self.values.clear()
         super().flush()
 
-    def _write_header(self) -> Callable[[Iterable[Any]], str]:
+    def _write_header(self) -> Callable[[Sequence[Any]], str]:
         from map_reduce.execution.reduce.csv_files import begin_csv  # late: it imports csv
 
         layouts = dict.fromkeys(columns for columns, _ in self.values)
-        names = name_columns(column for columns in layouts for column in columns)
+        names = name_columns(chain.from_iterable(layouts), PIPELINE)
         self._header = tuple(names)
         self._union = ColumnUnion(names)
-        header, self._format_row = begin_csv([*names.values()], self._form)
+        header, self._format_row = begin_csv([*names.values()], self._format)
         self.add(0, encode_lines([header]))
         return self._format_row
 
     def finish(self) -> OutputPart:
         part = replace(super().finish(), columns=self._union.columns)
         if part.columns == self._header:
-            return replace(part, columns=columns_to_report(part.columns))
+            return replace(part, columns=_columns_to_report(part.columns))
         from map_reduce.execution.reduce.csv_files import rewrite_csv  # late: it imports csv
+        from map_reduce.writers.csv_results import FileColumns
 
         if part.ref is None:
             self._path.write_bytes(part.inline)
-        names = name_columns(part.columns)
-        part = rewrite_csv(self._path, part, names, digests=self._digest is not None)
+        names = name_columns(part.columns, PIPELINE)
+        written = FileColumns([part.columns], [0, part.records])
+        digests = self._digest is not None
+        part = rewrite_csv(
+            self._path,
+            self._format,
+            written,
+            names,
+            [*names.values()],
+            has_header=True,
+            digests=digests,
+        )
         self.bytes = self._path.stat().st_size
         if part.ref is None:
             self._path.unlink()
-        return replace(part, columns=columns_to_report(names))
+        return replace(part, columns=_columns_to_report(names))
 
 
 class _ParquetWriter(TableWriter):
     """Its values are rows of a table."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__(path, digests=False)  # it computes that of the finished file
+    def __init__(self, path: Path, format: str, *, digests: bool) -> None:
+        super().__init__(path, format, digests=digests)
         self._union = ColumnUnion()
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return super()._encode(keys, [*map(self._union.add, values)])
 
     def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
+        from map_reduce.writers.items import rows_to_table
         from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
         union = self._union if self.records else ColumnUnion([EMPTY_COLUMN])  # readers need one
-        write_parquet(path, lambda: (items.rows_to_table(rows, union) for _, rows in batches()))
+        write_parquet(path, lambda: (rows_to_table(rows, union) for _, rows in batches()))
 
     def finish(self) -> OutputPart:
         part = super().finish()
-        return replace(part, columns=columns_to_report(name_columns(self._union.columns)))
+        return replace(
+            part, columns=_columns_to_report(name_columns(self._union.columns, PIPELINE))
+        )
+
+
+_WRITERS: dict[FileKind, Callable[..., ResultWriter]] = {
+    "text": TextWriter,
+    "csv": _CsvWriter,
+    "parquet": _ParquetWriter,
+}

@@ -237,6 +237,10 @@ class WriteFiles(StageOutput, frozen=True):
     format: str
 
 
+class WriteResults(WriteFiles, frozen=True):
+    """Writes items that are pairs as a job writes its results."""
+
+
 class Shuffle(StageOutput, frozen=True):
     """Groups (key, value) pairs by their keys."""
 

@@ -53,7 +53,7 @@ def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.ItemOperation | pla
 
 def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.WriteFiles):
-        return files.item_encoder(part.format)
+        return files.make_encoder(part)
     if isinstance(part, plan.JoinOperation):
         return joins.join_key_function(getattr(part, "key", None))
     if isinstance(part, plan.KeyItems):
@@ -287,13 +287,16 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     if isinstance(output, plan.StoreItems) and output.with_origins:
         return fusion.keyed_by(task.locate)
     if isinstance(output, plan.WriteFiles):
-        return fusion.transform(files.item_encoder(output.format), output.label, fusion.AS_VALUES)
+        end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
+        return fusion.transform(files.make_encoder(output), output.label, end)
     return fusion.AS_VALUES
 
 
 def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
     writer: Callable[..., Any]
     match output:
+        case plan.WriteResults():
+            writer = partial(files.open_result_writer, output.format)
         case plan.WriteFiles():
             writer = partial(files.open_file_writer, output.format)
         case plan.StoreBest():

@@ -8,21 +8,25 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import closing
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from map_reduce.execution.reduce.formatting import OutputCompression, OutputFormat
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, long_fields
 from map_reduce.readers.csv.separator import SEPARATORS
+from map_reduce.writers.columns import ColumnUnion, ResultColumn
 from map_reduce.writers.compressors import import_zstd
-from map_reduce.writers.csv_cells import csv_row_formatter, looks_like_formula
-from map_reduce.writers.formats import Header, choose_header, split_format
-from map_reduce.writers.item_columns import ColumnUnion, ItemColumn
+from map_reduce.writers.csv_cells import (
+    SPREADSHEET_SEPARATORS,
+    csv_row_formatter,
+    looks_like_formula,
+)
+from map_reduce.writers.csv_results import FileColumns
+from map_reduce.writers.formats import split_format
 from map_reduce.writers.text import encode_lines
 
 BATCH_ROWS = 1 << 10
@@ -30,63 +34,53 @@ BATCH_ROWS = 1 << 10
 _PLAIN_NAME = re.compile(r"\w[\w .-]*")
 
 
-def begin_csv(names: Sequence[str], form: str) -> tuple[str, Callable[[Iterable[Any]], str]]:
+def begin_csv(names: Sequence[str], format: str) -> tuple[str, Callable[[Sequence[Any]], str]]:
     """Return the header of a file with these columns, and the function that formats its rows."""
     is_plain = all(map(_PLAIN_NAME.fullmatch, names))
-    if form != "csv-raw":
+    if split_format(format)[0] != "csv-raw":
         names = [f"'{name}" if looks_like_formula(name) else name for name in names]
     # With a single column, any sign that its name shares with its cells could be the separator.
     quote_all = len(names) == 1 and not is_plain
     return (
         csv_row_formatter(quote_all=not is_plain)(names),
-        csv_row_formatter(SEPARATORS + BYTE_ORDER_MARK, quote_all=quote_all),
+        csv_row_formatter(
+            SPREADSHEET_SEPARATORS + SEPARATORS + BYTE_ORDER_MARK, quote_all=quote_all
+        ),
     )
 
 
 def rewrite_csv(
     path: Path,
-    part: OutputPart,
-    names: dict[ItemColumn, str],
-    *,
-    digests: bool,
-    header: Header = None,
-) -> OutputPart:
-    """Replace a file of items with one that has these columns, and return the new part.
-
-    Args:
-        part: describes the file. Its rows can lack the last of its ``columns``.
-
-    Raises:
-        OSError: the file cannot be written.
-        ConfigError: ``header`` has a wrong number of names.
-    """
-    first_row = choose_header(header, [*names.values()], has_rows=bool(part.records))
-    below_header = islice(read_rows(path, part.packing), 1, None)
-    rows = ColumnUnion(part.columns).select(below_header, names)
-    return replace_csv(path, f"{part.form}.{part.packing}", first_row, rows, digests=digests)
-
-
-def replace_csv(
-    path: Path,
     format: str,
+    written: FileColumns,
+    columns: Collection[ResultColumn],
     names: Sequence[str] | None,
-    rows: Iterator[list[Any]],
     *,
+    has_header: bool,
     digests: bool = False,
 ) -> OutputPart:
-    """Replace a file with these rows, which can be read from it, below the names if there are any.
+    """Replace a file with one that has these columns, below the names if there are any.
+
+    Args:
+        written: the columns that the file has. A row can lack the last of them.
+        has_header: whether it has a header, which is left out.
 
     Raises:
         OSError: the file cannot be written.
     """
-    form, packing = cast("tuple[OutputFormat, OutputCompression]", split_format(format))
+    old_rows = read_rows(path, split_format(format)[1])
+    below_header = islice(old_rows, int(has_header), None)
+    selectors = [ColumnUnion(layout).selector(columns) for layout in written.layouts]
+    rows = chain.from_iterable(
+        map(selectors[layout], islice(below_header, count)) for layout, count in written.runs()
+    )
     temporary = path.with_name(f".{path.name}.csv.unfinished")
-    writer = TextWriter(temporary, form, packing, digests=digests)
-    header, format_row = begin_csv(names or (), form)
+    writer = TextWriter(temporary, format, digests=digests)
+    header, format_row = begin_csv(names or (), format)
     try:
         if names:
             writer.add(0, encode_lines([header]))
-        with long_fields():
+        with long_fields(), closing(old_rows):
             while lines := [*map(format_row, islice(rows, BATCH_ROWS))]:
                 writer.add(len(lines), encode_lines(lines))
                 writer.flush()

@@ -10,14 +10,10 @@ for each task, however many attempts it had.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any
 
 from map_reduce.execution.shuffle.serialization import read_iterator
-from map_reduce.writers.formats import split_format
-from map_reduce.writers.text import line_formatter
-
-OutputFormat = Literal["jsonl", "text", "csv", "csv-raw", "lines", "parquet"]
-OutputCompression = Literal["", "gz", "zst"]
+from map_reduce.writers.formats import look_up_format, result_encoder, split_format
 
 
 class FormattingReduce:
@@ -26,10 +22,8 @@ class FormattingReduce:
 
     def __init__(self, reduce: Callable[[Any, Any], Any], format: str) -> None:
         self.reduce = reduce
-        self.form: OutputFormat
-        self.packing: OutputCompression
-        self.form, self.packing = split_format(format)  # type: ignore[assignment]
-        self._format_result = _choose_formatter(self.form)
+        self.format = format
+        self._format_result = result_encoder(format)
 
     def __call__(self, key: Any, values: Any) -> Any:
         return self.text(key, self.reduce(key, values))
@@ -39,19 +33,11 @@ class FormattingReduce:
         return self._format_result(key, read_iterator(result))
 
 
-def _choose_formatter(form: str) -> Callable[[Any, Any], Any]:
-    if form != "parquet":
-        return line_formatter(form)
-    from map_reduce.writers.arrow_table import check_fits_table  # late: few jobs write Parquet
-
-    return check_fits_table
-
-
-def get_text_format(reduce: Any) -> OutputFormat | None:
+def get_text_format(reduce: Any) -> str | None:
     """The text format of a function's results, or None if it has none."""
-    return (
-        reduce.form if isinstance(reduce, FormattingReduce) and reduce.form != "parquet" else None
-    )
+    if not isinstance(reduce, FormattingReduce) or look_up_format(reduce.format).kind == "parquet":
+        return None
+    return split_format(reduce.format)[0]
 
 
 def unwrap_reduce(function: Any) -> Any:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce.formatting import FormattingReduce, OutputCompression, OutputFormat
+from map_reduce.execution.reduce.formatting import FormattingReduce
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,
     count_that_fits,
@@ -37,9 +37,9 @@ from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
 from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import make_compressor
-from map_reduce.writers.formats import is_csv
+from map_reduce.writers.formats import FileKind, look_up_format, split_format
 from map_reduce.writers.text import encode_lines as bytes_of_lines
-from map_reduce.writers.text import line_formatter
+from map_reduce.writers.text import result_to_lines
 
 INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
@@ -64,6 +64,9 @@ class ResultWriter:
 
     EMPTY_OUTPUT = dump_lists([], [])
     """The bytes if there are no results."""
+
+    is_as_job = False
+    """For the field of :class:`OutputPart`."""
 
     def __init__(self, path: Path, *, digests: bool = True) -> None:
         self.keys: list[Any] = []
@@ -179,21 +182,14 @@ def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -
 
 
 class TextWriter(ResultWriter):
-    """A ResultWriter whose values are the text of each key in turn."""
+    """A ResultWriter whose values are the text of each key in turn: see ``writers/formats.py``."""
 
     EMPTY_OUTPUT = b""
 
-    def __init__(
-        self,
-        path: Path,
-        form: OutputFormat,
-        packing: OutputCompression = "",
-        *,
-        digests: bool = True,
-    ) -> None:
+    def __init__(self, path: Path, format: str, *, digests: bool = True) -> None:
         super().__init__(path, digests=digests)
-        self._form = form
-        self._packing = packing
+        self._format = format
+        packing = split_format(format)[1]
         self._packer = make_compressor(packing) if packing else None
         self._texts: list[bytes | bytearray] = []
         self._keys_of_texts = 0
@@ -221,7 +217,7 @@ class TextWriter(ResultWriter):
             self._keys_of_texts = 0
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        return bytes_of_lines(values)
+        return b"\n".join([*values, b""]) if type(values[0]) is bytes else bytes_of_lines(values)
 
     def _append(self, data: bytes) -> None:
         super()._append(data if self._packer is None else self._packer.compress(data))
@@ -230,8 +226,8 @@ class TextWriter(ResultWriter):
         self.flush()
         if self._packer is not None:
             super()._append(self._packer.flush())
-        part = super().finish()
-        return OutputPart(part.records, part.inline, part.ref, self._form, self._packing)
+        form, packing = split_format(self._format)
+        return replace(super().finish(), form=form, packing=packing, is_as_job=self.is_as_job)
 
 
 class CsvWriter(TextWriter):
@@ -241,12 +237,10 @@ class CsvWriter(TextWriter):
     anyway. So these columns follow the rows, instead of being in the part.
     """
 
-    def __init__(
-        self, path: Path, form: OutputFormat, packing: OutputCompression, *, digests: bool
-    ) -> None:
+    def __init__(self, path: Path, format: str, *, digests: bool) -> None:
         from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
 
-        super().__init__(path, form, packing, digests=digests)
+        super().__init__(path, format, digests=digests)
         self._shapes = RowShapes()
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
@@ -267,6 +261,9 @@ class TableWriter(ResultWriter):
     """A ResultWriter that writes the results as a Parquet file at the end, since only then the type
     of each column is known."""
 
+    def __init__(self, path: Path, format: str, *, digests: bool) -> None:
+        super().__init__(path, digests=False)  # it always computes that of the finished file
+
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
         pickled_part = super().finish()
@@ -285,16 +282,16 @@ class TableWriter(ResultWriter):
         self._write_parquet(path, batches)
         self.bytes = path.stat().st_size
         path.replace(self._path)
+        part = OutputPart(pickled_part.records, b"", None, "parquet", is_as_job=self.is_as_job)
         if self.bytes <= INLINE_BYTES_MAX:
             data = self._path.read_bytes()
             self._path.unlink()
-            return OutputPart(pickled_part.records, data, None, "parquet")
+            return replace(part, inline=data)
         digest = new_digest()
         with open(self._path, "rb") as file:
             while data := file.read(PIECE_BYTES):
                 digest.update(data)
-        ref = BlockRef("", self.bytes, digest.digest())
-        return OutputPart(pickled_part.records, b"", ref, "parquet")
+        return replace(part, ref=BlockRef("", self.bytes, digest.digest()))
 
     def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
         """Write the file. ``batches`` yields all results, as lists of keys and of values."""
@@ -307,15 +304,19 @@ class TableWriter(ResultWriter):
             raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
 
 
+RESULT_WRITERS: dict[FileKind, Callable[..., ResultWriter]] = {
+    "text": TextWriter,
+    "csv": CsvWriter,
+    "parquet": TableWriter,
+}
+"""The writers for the encoded results of a job."""
+
+
 def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
     """The writer for the results of this reduce function."""
-    if isinstance(reduce, FormattingReduce) and reduce.form == "parquet":
-        return TableWriter(path, digests=False)  # it computes that of the finished file
-    if isinstance(reduce, FormattingReduce) and is_csv(reduce.form):
-        return CsvWriter(path, reduce.form, reduce.packing, digests=digests)
-    if isinstance(reduce, FormattingReduce):
-        return TextWriter(path, reduce.form, reduce.packing, digests=digests)
-    return ResultWriter(path, digests=digests)
+    if not isinstance(reduce, FormattingReduce):
+        return ResultWriter(path, digests=digests)
+    return RESULT_WRITERS[look_up_format(reduce.format).kind](path, reduce.format, digests=digests)
 
 
 def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> int:
@@ -332,10 +333,10 @@ def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> 
         Exception: whatever the iterator raises, or the format for the last result.
     """
     assert compiled is not None
-    format_line, text, add_lines = line_formatter("lines"), bytearray(), compiled.add_lines
+    text, add_lines = bytearray(), compiled.add_lines
     count = 0
     for count, result in enumerate(results, 1):
         if not add_lines(text, result):  # it is not plain, or does not fit
-            text += bytes_of_lines([format_line(keys[count - 1], read_iterator(result))])
+            text += bytes_of_lines([result_to_lines(keys[count - 1], read_iterator(result))])
     writer.add(count, text)
     return count

@@ -12,12 +12,13 @@ from pyarrow import parquet
 
 from map_reduce import ServerInterface, reducers
 from map_reduce.cli import main
-from map_reduce.client.results.csv_headers import add_headers, read_columns
+from map_reduce.client.results.alignment import align_parts
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.execution.reduce.output_writer import CsvWriter
 from map_reduce.writers.arrow_table import build_table
+from map_reduce.writers.columns import JOB
+from map_reduce.writers.formats import result_encoder
 from map_reduce.writers.items import items_to_table
-from map_reduce.writers.text import line_formatter
 
 pytestmark = pytest.mark.long
 
@@ -88,18 +89,18 @@ def test_a_file_for_each_key_has_all_columns(server, tmp_path):
 
 def test_the_files_of_several_tasks_get_the_same_columns(tmp_path):
     def write(name, *values):
-        writer, path = CsvWriter(tmp_path / name, "csv", "", digests=False), tmp_path / name
+        writer, path = CsvWriter(tmp_path / name, "csv", digests=False), tmp_path / name
         writer.keys += [name] * len(values)
-        writer.values += [line_formatter("csv")(name, value) for value in values]
+        writer.values += [result_encoder("csv")(name, value) for value in values]
         part = writer.finish()
         path.write_bytes(part.inline)
-        return path, read_columns(path, part)
+        return path, part
 
     files = dict([write("a", None), write("b", {"x": 1}), write("c", {"y": 2, "x": 3})])
-    add_headers(files, "csv", None)
+    align_parts(files, "csv", None, JOB)
     assert text_of(files) == "key,x,y\na,,\nkey,x,y\nb,1,\nkey,x,y\nc,3,2\n"
     with pytest.raises(OutputError, match="without save_as"):
-        write("d", 1, (2, 3))
+        align_parts(dict([write("d", 1, (2, 3))]), "csv", True, JOB)
 
 
 def test_a_wrong_header_is_refused_and_the_results_stay(server, tmp_path):

@@ -1,0 +1,83 @@
+"""Gives saved files the same columns, and those of CSV their header, once all rows are written.
+
+A task knows only the columns of its own results. A file is replaced, never changed, because it can
+be a hard link.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from itertools import chain
+from pathlib import Path
+
+from map_reduce.errors import OutputError
+from map_reduce.execution.reduce.csv_files import read_csv_header, rewrite_csv, unpack
+from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
+from map_reduce.messages import OutputPart
+from map_reduce.writers.columns import JOB, ColumnRule, columns_of_names, name_columns
+from map_reduce.writers.csv_results import FileColumns
+from map_reduce.writers.formats import Header, choose_header, look_up_format
+
+
+def align_parts(
+    files: Mapping[Path, OutputPart], format: str, header: Header, rule: ColumnRule
+) -> None:
+    """Align the files that tasks have written. Raises as :func:`align_csv`, and OutputError if the
+    files can have no common columns."""
+    if look_up_format(format).kind == "parquet":
+        _align_parquet(files, rule)
+    else:
+        columns = {path: _read_columns(path, part, rule) for path, part in files.items()}
+        align_csv(columns, format, header, rule)
+
+
+def align_csv(
+    files: Mapping[Path, FileColumns], format: str, header: Header, rule: ColumnRule
+) -> None:
+    """Replace the files with ones that have all columns, and a header unless it is False.
+
+    Raises:
+        ConfigError: ``header`` has a wrong number of names.
+        OSError: a file cannot be written.
+    """
+    layouts = [layout for written in files.values() for layout in written.layouts]
+    names = name_columns(chain(*layouts, rule.least_columns), rule)
+    first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
+    keeps_header = rule.has_header and header in (None, True)
+    for path, written in files.items():
+        if not (keeps_header and written.layouts == [tuple(names)]):
+            rewrite_csv(path, format, written, names, first_row, has_header=rule.has_header)
+
+
+def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns:
+    if part.ends_with_columns:
+        with open(path, "rb") as file:
+            return FileColumns.decode(deque(unpack(file, part.packing), maxlen=1)[0])
+    if not part.records:
+        return FileColumns([], [])
+    if not (part.columns or rule.has_header):
+        raise OutputError(
+            "the files that the tasks have written cannot get a header, because their rows differ "
+            f"in form or have more than {PART_COLUMNS_MAX} columns. Let reduce return a dict for "
+            "each key, or start the job without save_as"
+        )
+    columns = part.columns or columns_of_names(read_csv_header(path, part.packing))
+    return FileColumns([columns], [0, part.records])
+
+
+def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule) -> None:
+    from pyarrow import parquet  # late: few runs save Parquet
+
+    from map_reduce.writers.parquet import align_schemas
+
+    if rule is JOB:  # its parts list no columns, so the names in the files count
+        align_schemas([*files])
+        return
+    layouts = {
+        path: part.columns or columns_of_names(parquet.read_schema(path).names)
+        for path, part in files.items()
+    }
+    names = name_columns(chain(*layouts.values()), rule)
+    new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
+    align_schemas([*files], new_names, [*names.values()])

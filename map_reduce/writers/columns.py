@@ -1,0 +1,277 @@
+"""Divides results into named cells, for CSV, Parquet, data frames and the shell alike.
+
+There is one rule, :func:`split`: each field of a dict, a dataclass or a named tuple is a column,
+the elements of a tuple are numbered columns, and any other value is one cell. A
+:class:`ColumnRule` holds the differences between jobs and pipelines that the manual describes.
+
+A column is identified by its side and its field, and gets its name only when all columns are
+known. So the right ``id`` of a join stays apart from the left ``id``, even in a task in which no
+row has a left side.
+
+    ("a", (2, 15)) in a job   ("key", "key"), ("value", "value_0"), ("value", "value_1")
+    ("a", (2, 15))            ("0", "key"), ("1", "value")
+    {"id": 1}                 ("0", "id")
+    ({"id": 1}, {"id": 2})    ("0", "id"), ("1", "id"), which is named id_right
+    (None, {"id": 2})         ("1", "id")
+
+Each join of a join adds a digit to the side. Columns are ordered by side, and then by their first
+appearance. Data folders and the cache store columns, so the sides must keep their spelling.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
+from itertools import chain
+from operator import itemgetter
+from typing import Any
+
+from map_reduce.writers.text import valid_text
+from map_reduce.writers.unwritable import unwritable_item_error
+
+ResultColumn = tuple[str, str]
+"""A side and a field."""
+
+ResultRow = tuple[tuple[ResultColumn, ...], list[Any]]
+"""The columns of a result, and its cell for each."""
+
+SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
+
+_LEFT, _RIGHT = "0", "1"
+
+_OPTIONAL = "?"
+"""Ends the side of a column for a None or an empty item, which can also stand for missing fields.
+Such a column is left out if its side has others."""
+
+EMPTY_COLUMN: ResultColumn = (_LEFT + _OPTIONAL, "value")
+"""The column of an item without contents."""
+
+
+@dataclasses.dataclass(frozen=True)
+class ColumnRule:
+    """What differs between the columns of jobs and those of pipelines.
+
+    Attributes:
+        divided_values: the sequences that get a column for each element, if they are the value.
+        has_joins: whether a pair can be that of a join, with a missing side or further pairs.
+        repeated_name: the pattern for the name of a column whose field is that of an earlier one.
+        has_header: whether CSV has a header by default. The tasks then write it themselves.
+        least_columns: those of a header if there are no others.
+    """
+
+    divided_values: tuple[type, ...]
+    has_joins: bool
+    repeated_name: str
+    has_header: bool
+    least_columns: tuple[ResultColumn, ...] = ()
+
+
+JOB = ColumnRule(
+    divided_values=(tuple, list),
+    has_joins=False,
+    repeated_name="{side}_{name}",
+    has_header=False,
+    least_columns=(("key" + _OPTIONAL, "key"), ("value" + _OPTIONAL, "value")),
+)
+
+JOB_TABLE = dataclasses.replace(JOB, divided_values=(tuple,))
+"""Unlike a cell of CSV, that of a table can hold a list."""
+
+PIPELINE = ColumnRule(
+    divided_values=(), has_joins=True, repeated_name="{name}_right", has_header=True
+)
+
+
+def fields_of(value: Any) -> Mapping[Any, Any] | None:
+    """Return the fields of a mapping, a dataclass or a named tuple; None for other values."""
+    kind = type(value)
+    if kind in SCALARS or kind is tuple:
+        return None
+    if kind is dict or isinstance(value, Mapping):
+        return value  # type: ignore[no-any-return]
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return dict(zip(value._fields, value, strict=True))
+    if dataclasses.is_dataclass(kind):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
+    return None
+
+
+def split(value: Any, side: str, name: str, divided: tuple[type, ...] = (tuple,)) -> ResultRow:
+    """Return the columns and the cells of a key, a value or an item.
+
+    Args:
+        name: of a single cell, and the beginning of numbered names.
+        divided: the sequences that get a column for each element.
+
+    Raises:
+        ValueError: two fields have the same name.
+    """
+    if type(value) not in SCALARS:
+        if (fields := fields_of(value)) is not None:
+            return _named_columns(side, *fields), [*fields.values()]
+        if isinstance(value, divided):
+            cells: Any = value
+            return _numbered_columns(side, name, len(cells)), [*cells]
+    return ((side, name),), [value]
+
+
+@lru_cache(maxsize=256, typed=True)
+def _named_columns(side: str, *keys: Any) -> tuple[ResultColumn, ...]:
+    fields = [valid_text(key if isinstance(key, str) else str(key)) for key in keys]
+    if len(set(fields)) < len(fields):
+        raise ValueError(f"several columns would be named {max(fields, key=fields.count)!r}")
+    return tuple((side, field) for field in fields)
+
+
+@lru_cache(maxsize=256)
+def _numbered_columns(side: str, name: str, count: int) -> tuple[ResultColumn, ...]:
+    return tuple((side, f"{name}_{at}") for at in range(count))
+
+
+def split_pair(key: Any, value: Any, rule: ColumnRule) -> ResultRow:
+    """Return the columns and the cells of a result. Raises as :func:`split`."""
+    if rule.has_joins:
+        return _split_join(key, value, "", rule)
+    key_columns, key_cells = split(key, "key", "key")
+    columns, cells = split(value, "value", "value", rule.divided_values)
+    return key_columns + columns, key_cells + cells
+
+
+def split_item(item: Any) -> ResultRow:
+    """Return the columns and the cells of a pipeline's item. Raises OutputError if two fields have
+    the same name."""
+    try:
+        if not isinstance(item, (tuple, list)):
+            row = split(item, _LEFT + _OPTIONAL if item is None else _LEFT, "value")
+        elif isinstance(item, tuple) and len(item) == 2 and not hasattr(item, "_fields"):
+            row = split_pair(item[0], item[1], PIPELINE)
+        else:
+            row = split(item, _LEFT, "column", (tuple, list))
+    except ValueError as error:
+        advice = "Give its fields different names with map()"
+        raise unwritable_item_error("a row", item, str(error), advice) from error
+    return row if row[0] else ((EMPTY_COLUMN,), [None])
+
+
+def _split_join(left: Any, right: Any, side: str, rule: ColumnRule) -> ResultRow:
+    """Split a pair. A None beside a value with fields is the missing side of a join."""
+    halves = (
+        (left, right, _LEFT, "key", (tuple,)),
+        (right, left, _RIGHT, "value", rule.divided_values),
+    )
+    columns: tuple[ResultColumn, ...] = ()
+    cells: list[Any] = []
+    for half, other, digit, name, divided in halves:
+        if half is None:
+            if _has_fields(other):
+                continue
+            digit += _OPTIONAL
+        if type(half) is tuple and _has_fields(half):
+            row = _split_join(half[0], half[1], side + digit, rule)
+        else:
+            row = split(half, side + digit, name, divided)
+        columns += row[0]
+        cells += row[1]
+    return columns, cells
+
+
+def _has_fields(value: Any) -> bool:
+    """Whether a value has fields, or is the pair of a join of such values."""
+    if type(value) is tuple:
+        return len(value) == 2 and (_has_fields(value[0]) or _has_fields(value[1]))
+    return fields_of(value) is not None
+
+
+def split_all(
+    values: Sequence[Any], side: str, divided: tuple[type, ...] = (tuple,)
+) -> dict[ResultColumn, Sequence[Any]]:
+    """Return the cells of all keys or all values of a job, column by column, with None for gaps.
+
+    For speed, :func:`split` gets only one value, which has the fields of all. Values of different
+    forms stay in one column, since a table can hold them only there, as lists, or not at all.
+    """
+    kinds = set(map(type, values)) - {type(None)}
+    if kinds and all(issubclass(kind, divided) for kind in kinds):
+        rows = [value or () for value in values]
+        widest = max(filter(None, rows), key=len, default=())
+        are_alike = len({getattr(kind, "_fields", None) for kind in kinds}) == 1
+        columns, _ = split(widest if are_alike else tuple(widest), side, side, divided)
+        return {
+            column: [row[at] if at < len(row) else None for row in rows]
+            for at, column in enumerate(columns)
+        }
+    if kinds and all(issubclass(kind, Mapping) or dataclasses.is_dataclass(kind) for kind in kinds):
+        records = [fields_of(value) or {} for value in values]
+        fields = dict.fromkeys(chain.from_iterable(records))
+        if len(set(map(str, fields))) == len(fields):
+            cells = ([record.get(field) for record in records] for field in fields)
+            return dict(zip(split(fields, side, side)[0], cells, strict=True))
+    return {(side, side): values}
+
+
+def name_columns(columns: Iterable[ResultColumn], rule: ColumnRule) -> dict[ResultColumn, str]:
+    """Return the columns of a file or table in their order, each with a different name.
+
+    Args:
+        columns: those of all results, in the order of their appearance; they can repeat.
+    """
+    unique = dict.fromkeys(columns)
+    sides = {side for side, _ in unique}
+    needless = {
+        side
+        for side in sides
+        if side.endswith(_OPTIONAL)
+        and any(other != side and other.startswith(side[:-1]) for other in sides)
+    }
+    ordered = sorted((column for column in unique if column[0] not in needless), key=itemgetter(0))
+    return dict(zip(ordered, distinct_names(ordered, rule), strict=True))
+
+
+def distinct_names(columns: Sequence[ResultColumn], rule: ColumnRule) -> list[str]:
+    """Return a different name for each column. The first column of each field keeps that name."""
+    owners = {field: at for at, (_, field) in reversed([*enumerate(columns)])}
+    names = []
+    for at, (side, field) in enumerate(columns):
+        name = field
+        while owners.setdefault(name, at) != at:
+            name = rule.repeated_name.format(side=side, name=name)
+        names.append(name)
+    return names
+
+
+def columns_of_names(names: Iterable[str]) -> tuple[ResultColumn, ...]:
+    """Return the columns of a pipeline's file, if its items have these fields and are no pairs."""
+    return tuple((_LEFT, name) for name in names)
+
+
+class ColumnUnion:
+    """The columns of the rows so far. A column keeps its position when others are added.
+
+    Attributes:
+        columns: in the order of their positions.
+    """
+
+    def __init__(self, columns: Iterable[ResultColumn] = ()) -> None:
+        self.columns = tuple(columns)
+        self._positions = {column: at for at, column in enumerate(self.columns)}
+
+    def add(self, row: ResultRow) -> list[Any]:
+        """Return the row's cells at the positions of their columns, with None for the others."""
+        columns, cells = row
+        if columns == self.columns:
+            return cells
+        known = self._positions
+        positions = [known.setdefault(column, len(known)) for column in columns]
+        if len(known) > len(self.columns):
+            self.columns = tuple(known)
+        placed = [None] * len(known)
+        for at, cell in zip(positions, cells, strict=True):
+            placed[at] = cell
+        return placed
+
+    def selector(self, columns: Iterable[ResultColumn]) -> Callable[[list[Any]], list[Any]]:
+        """Return the function that gives the cells in these columns, of a row that :meth:`add` has
+        returned at any time."""
+        positions = [self._positions.get(column, len(self.columns)) for column in columns]
+        return lambda row: [row[at] if at < len(row) else None for at in positions]

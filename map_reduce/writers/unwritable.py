@@ -1,0 +1,28 @@
+"""Makes the errors for results and items that a format cannot hold."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from map_reduce.errors import OutputError, shortened, shown
+
+ENCODING_ERRORS = (TypeError, ValueError, RecursionError)
+"""What the conversion of a value to text can raise."""
+
+CONVERT_ADVICE = "Convert the value with map(), or save the items in another format"
+
+
+def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputError:
+    """Return the error for a result that cannot be written in a format."""
+    result = shortened(f"{key!r}: {value!r}")
+    return OutputError(
+        f"a result cannot be written as {target}: {reason}. It is {result}. Return another type "
+        'from reduce, or save the results in another format; "pickle" accepts nearly any type'
+    )
+
+
+def unwritable_item_error(target: str, item: Any, reason: str, advice: str) -> OutputError:
+    """Return the error for an item of a pipeline that cannot be written in a format."""
+    return OutputError(
+        f"an item cannot be written as {target}: {reason}. It is {shown(item, 100)}. {advice}"
+    )

@@ -1,0 +1,83 @@
+"""The same data, saved by a job, by a pipeline and by the shell."""
+
+from __future__ import annotations
+
+import gzip
+from pathlib import Path
+from typing import get_args, get_type_hints
+
+import pytest
+from pyarrow import parquet
+
+from map_reduce import Csv, maps, reducers
+from map_reduce.messages import OutputPart
+from map_reduce.writers.formats import FORMATS, TASK_FORMATS
+
+SUMS = "sales.csv --map \"fields('city', number='amount')\" --sort"
+
+
+@pytest.fixture(autouse=True)
+def sales(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("sales.csv").write_text("city,amount\nRome,10\nOslo,20\nRome,5\n")
+
+
+def read(path):
+    if path.suffix == ".parquet":
+        return parquet.read_table(path).to_pylist()
+    data = path.read_bytes()
+    return (gzip.decompress(data) if path.suffix == ".gz" else data).decode()
+
+
+def saved(folder):
+    return {path.name: read(path) for path in Path(folder).iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("format", "expected"),
+    [
+        ("csv", "key,value\nOslo,20\nRome,15\n"),
+        ("parquet", [{"key": "Oslo", "value": 20}, {"key": "Rome", "value": 15}]),
+    ],
+)
+def test_all_ways_give_the_same_file(shared_server, shell, format, expected):
+    header = FORMATS[format].has_header
+    sums = Csv("sales.csv"), maps.fields("city", number="amount"), reducers.sum
+    shared_server.startup(*sums, sort=True).save("job", format, header=header)
+    shared_server.read([("Oslo", 20), ("Rome", 15)]).save("pipeline", format)
+    flags = f"--reduce sum --format {format} {'--write-header' * header}"
+    shell(f"{SUMS} {flags} --where True --output shell")
+    files = {f"part-00000.{format}": expected}
+    assert saved("job") == saved("pipeline") == saved("shell") == files
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--reduce sum",
+        "--reduce sum --format text",
+        "--reduce sum --format csv",
+        "--reduce count,sum --format csv.gz",
+        "--reduce collect --write-header city,first,second",
+        "--reduce 'len(values), sum(values)' --format parquet",
+    ],
+)
+def test_a_filter_does_not_change_the_form_of_the_files(shell, flags):
+    shell(f"{SUMS} {flags} --output all")
+    shell(f"{SUMS} {flags} --output filtered --where True")
+    assert saved("filtered") == saved("all") != {}
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [("--format parquet", {}), ("--write-header", {"part-00000.csv": "key,value\n"})],
+)
+def test_a_filter_that_leaves_nothing_gives_the_files_of_an_empty_job(shell, flags, expected):
+    shell(f"{SUMS} --reduce sum {flags} --where False --output none")
+    assert saved("none") == expected
+
+
+def test_messages_and_the_manual_know_every_format():
+    assert {*get_args(get_type_hints(OutputPart)["form"])} == {"", *TASK_FORMATS}
+    manual = (Path(__file__).parents[2] / "docs" / "output.md").read_text()
+    assert [name for name in FORMATS if f"\n| `{name}`" not in manual] == []
