@@ -88,9 +88,10 @@ class Layout:
 
 def _split_named(value: Any, side: str, name: str, names: tuple[str, ...]) -> ResultRow:
     """Split a value. Unless it has fields, its cells get these names if there is one for each."""
-    if fields_of(value) is not None:
-        return split(value, side, name)
-    cells = _flatten(value)
+    if (fields := fields_of(value)) is None:
+        cells = _flatten(value)
+    else:  # unlike a file, a printed table accepts fields with the same text, such as 1 and "1"
+        names, cells = tuple(map(str, fields)), [*fields.values()]
     if len(cells) == len(names):
         return _given(side, names), cells
     return split(cells[0] if len(cells) == 1 else tuple(cells), side, name)

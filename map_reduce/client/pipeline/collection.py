@@ -548,7 +548,9 @@ class Pipeline(Generic[T_co]):
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""
         check_format(save_as, TASK_FORMATS)
-        return self._run(name_call("save", save_as), plan.WriteResults(save_as))
+        handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
+        handle._is_as_job = True
+        return handle
 
     def _plan(self, action: str, output: plan.StageOutput) -> Planned:
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)

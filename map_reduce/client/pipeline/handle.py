@@ -30,6 +30,9 @@ class PipelineHandle(JobControl, Generic[T]):
 
     _PREVIEW_COLUMNS = ("item",)
 
+    _is_as_job = False
+    """Whether it saves as a job does. Its parts say so too, but without results it has none."""
+
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client import awaiting
 
@@ -92,7 +95,7 @@ class PipelineHandle(JobControl, Generic[T]):
         ``format`` can be left out. Otherwise this process writes them.
         """
         from map_reduce.client.pipeline import saving
-        from map_reduce.client.results import destinations
+        from map_reduce.client.results import destinations, save
 
         default = "csv" if header else "jsonl"
         if format:
@@ -114,6 +117,8 @@ class PipelineHandle(JobControl, Generic[T]):
             files = saving.save_parts(
                 self._reader.parts(status), destination, saved_as, self._access, header
             )
+        elif self._is_as_job:
+            files = save.save((), destination, format or default, header=header)
         else:
             items = self._read_items(status)
             files = saving.save_items(items, destination, format or default, header)

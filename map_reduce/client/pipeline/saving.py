@@ -29,14 +29,11 @@ def save_parts(
 
     Without any items there is one empty file. Raises as :func:`save_task_files`.
     """
-    listed = [*parts]
-    filled = [part for part in listed if part.records]
-    if listed and listed[0].is_as_job:
-        filled = filled or listed[: bool(header)]
-        return save_task_files(filled, destination, format, access, header, JOB)
+    filled = [part for part in parts if part.records]
     if not filled:
         return save_items((), destination, format, header)
-    return save_task_files(filled, destination, format, access, header, PIPELINE)
+    rule = JOB if filled[0].is_as_job else PIPELINE
+    return save_task_files(filled, destination, format, access, header, rule)
 
 
 def save_items(
