@@ -527,6 +527,9 @@ def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
         values(web.address("logs/*.log"))
     with pytest.raises(InputMissingError, match="matches no file"):
         values(web.address("none/*.log"))
+    web.page("logs/", '<base href="http://["><a href="a.log"></a>')
+    with pytest.raises(InputUnreadableError, match="Invalid IPv6 URL"):
+        values(web.address("logs/*.log"))
 
 
 def test_different_addresses_have_different_names(web: ScriptedServer) -> None:
