@@ -52,11 +52,12 @@ def test_a_dataset_of_files_keeps_their_format(owner: ServerInterface, tmp_path:
         assert owner.read(owner.attach(stored.id)).collect() == [{"town": "Ulm", "people": "3"}]
 
 
-def test_the_input_that_a_pipeline_has_stored(owner: ServerInterface) -> None:
-    numbers = owner.read(iter(range(5)))
-    assert numbers.count() == 5
-    (job,) = (job for job in owner.jobs() if job.name == "input of a pipeline")
-    assert owner.read(owner.attach(job.id)).collect() == numbers.collect() == [0, 1, 2, 3, 4]
+def test_the_input_that_a_pipeline_has_stored(cluster: ChaosCluster) -> None:
+    with cluster.server() as owner:  # closing it releases the input, so no thread does that later
+        numbers = owner.read(iter(range(5)))
+        assert numbers.count() == 5
+        (job,) = (job for job in owner.jobs() if job.name == "input of a pipeline")
+        assert owner.read(owner.attach(job.id)).collect() == numbers.collect() == [0, 1, 2, 3, 4]
 
 
 def test_it_has_no_results_to_fetch(
