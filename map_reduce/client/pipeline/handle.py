@@ -14,7 +14,7 @@ from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.errors import JobError
 from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
-from map_reduce.writers.formats import check_header
+from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 T = TypeVar("T")
 
@@ -29,6 +29,9 @@ class PipelineHandle(JobControl, Generic[T]):
     """
 
     _PREVIEW_COLUMNS = ("item",)
+
+    _is_as_job = False
+    """Whether it saves as a job does. Its parts say so too, but without results it has none."""
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client import awaiting
@@ -92,13 +95,11 @@ class PipelineHandle(JobControl, Generic[T]):
         ``format`` can be left out. Otherwise this process writes them.
         """
         from map_reduce.client.pipeline import saving
-        from map_reduce.client.results import destinations
+        from map_reduce.client.results import destinations, save
 
         default = "csv" if header else "jsonl"
         if format:
-            from map_reduce.writers import items as item_formats
-
-            item_formats.check_item_format(format)
+            check_format(format, TASK_FORMATS)
         destination = destinations.open_destination(folder, storage_options)
         destination.check()
         with self._waiting(timeout_s) as start_s:
@@ -108,7 +109,7 @@ class PipelineHandle(JobControl, Generic[T]):
             self._check_not_released()
             status = self._await_success(start_s, timeout_s)
         saved_as = saved_format(status)
-        format = "lines" + format[4:] if format.startswith("text") else format
+        format = format if format == saved_as else as_item_format(format)
         check_header(header, saved_as or format or default)
         destinations.warn_of_misleading_name(folder, saved_as or format or default)
         if saved_as:
@@ -116,6 +117,8 @@ class PipelineHandle(JobControl, Generic[T]):
             files = saving.save_parts(
                 self._reader.parts(status), destination, saved_as, self._access, header
             )
+        elif self._is_as_job:
+            files = save.save((), destination, format or default, header=header)
         else:
             items = self._read_items(status)
             files = saving.save_items(items, destination, format or default, header)
