@@ -72,6 +72,8 @@ def advice_for_function(sentence: str) -> str:
         return "Make it flatter."
     if "global 'get_ipython'" in sentence:
         return "!commands and %magics work only in the notebook itself: use subprocess.run."
+    if "(lazy_import)" in sentence:
+        return "If only the nodes have this module, import it inside the function."
     if "(generator)" in sentence:
         return "Make it a list first."
     if "handle.JobHandle)" in sentence:

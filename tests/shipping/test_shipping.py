@@ -578,3 +578,13 @@ def test_functions_that_bring_too_much_are_refused(monkeypatch):
     assert pickle_functions(Job(fine, fine))
     with pytest.raises(FunctionError, match="take more than 1 MiB"):
         pickle_functions(Job(uses_much, fine))
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="Python has no lazy imports")
+def test_a_lazy_import_that_fails_is_explained():
+    script = {}
+    exec("lazy import not_installed\ndef f(key, value): return not_installed.pairs", script)
+    with pytest.raises(
+        FunctionError, match=r"named 'not_installed'.*import it inside the function"
+    ):
+        pickle_functions(Job(script["f"], fine))
