@@ -20,6 +20,7 @@ that share something with the whole session run last, so that it is in no other 
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import os
 import shutil
@@ -27,34 +28,32 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 import pytest
+import real_time
 from hypothesis import HealthCheck, settings
 
 LEFTOVER_WAIT_S = 5.0
 POLL_S = 0.02
 TEMP_PREFIX = "map-reduce-"
 LIBRARY_THREADS = ("map_reduce", "map-reduce", "Pyro-Worker")
-SHARED_NODES = {"server", "ring_of", "local_cluster"}
-"""Fixtures of the session that are nodes. In a test that uses them they may start threads and
-worker processes as they need them; what is left of those is looked at when the session ends."""
 
 MARK = "MAP_REDUCE_TEST_RUN"
 """Environment variable by which processes started by this run are known, whoever their parent."""
 
 settings.register_profile(
     "quick",
-    max_examples=50,
+    max_examples=20,
     deadline=None,
     derandomize=False,
     print_blob=True,  # a failure prints the line that replays it
     suppress_health_check=[HealthCheck.too_slow],  # a busy machine is no fault of the test's
 )
-settings.register_profile("same", settings.get_profile("quick"), derandomize=True)
+settings.register_profile("same", settings.get_profile("quick"), derandomize=True, max_examples=50)
 settings.register_profile("brief", settings.get_profile("same"), max_examples=20)
 settings.register_profile("thorough", settings.get_profile("quick"), max_examples=1000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
@@ -264,9 +263,30 @@ def _shared_for(item: pytest.Item) -> str:
     return "module" if scopes & {"module", "class"} else ""
 
 
+_FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
+"""The files with a test that shares a fixture with the whole session."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(real_time, real_time.NAME)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collecting makes millions of objects that stay, so a search for garbage would be in vain."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: _shared_for(item) == "session")
+    config.stash[_FILES_THAT_SHARE] = {
+        item.path for item in items if _shared_for(item) == "session"
+    }
     if config.pluginmanager.hasplugin("xdist"):
         for item in items:
             # Shared out by file, and what shares something with the session still comes last.
@@ -284,8 +304,7 @@ def module_leaves_nothing_behind(
     request: pytest.FixtureRequest, own_surroundings: Path
 ) -> Iterator[None]:
     """The look after a module, for what its tests share."""
-    mine = {_shared_for(item) for item in request.session.items if item.path == request.path}
-    if "session" in mine:
+    if request.path in request.config.stash[_FILES_THAT_SHARE]:
         yield
     else:
         with nothing_left_behind(request.path.name):

@@ -217,7 +217,7 @@ install_package() {
     logged "Installing map-reduce $what" "${pip[@]}" "$compile" --constraint "$wanted" "$@"
 }
 
-# prepare core|certs|test|browser|dev|docs: afterwards VENV holds the package and what that extra names;
+# prepare core|certs|test|browser|dev|docs|dask: afterwards VENV holds the package and what that extra names;
 # ci: all of these.
 prepare() {
     local extra=$1 has all='core certs test dev'
@@ -236,8 +236,12 @@ prepare() {
                 install_package requirements-dev.txt "and what drives a browser" --editable '.[test,browser]'
                 ;;
             dev) install_package requirements-dev.txt "and all its tools" --editable '.[test,dev]' ;;
+            dask)
+                all='core certs test dask'
+                install_package requirements-dev.txt "and Dask" --editable '.[test,dask]'
+                ;;
             engines)
-                all='core certs test engines'
+                all='core certs test dask engines'
                 install_package requirements-dev.txt "and Dask, Ray and Spark" \
                     --editable '.[test,dask,ray,spark]'
                 ;;
@@ -251,9 +255,9 @@ prepare() {
                 install_package requirements-dev.txt "and what makes the site" --editable '.[docs]'
                 ;;
             ci)
-                all='core certs test dev browser docs ci'
+                all='core certs test dev browser docs dask ci'
                 install_package requirements-dev.txt "and what checks it" \
-                    --editable '.[test,dev,browser,docs]'
+                    --editable '.[test,dev,browser,docs,dask]'
                 ;;
         esac
         for has in $all; do

@@ -66,6 +66,7 @@ def test_jobs_are_listed_and_attached_to():
         assert server.attach(info.id).result(30) == {"a": 1, "b": 1}
 
 
+@pytest.mark.real_time("results expire after a second")
 def test_results_that_nobody_fetches_are_deleted_when_the_jobs_time_is_over():
     with ServerInterface(quiet=True, slots=1) as server:
         options = Options(result_ttl_s=1)

@@ -18,6 +18,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if Path(__file__).parent in item.path.parents:
             item.add_marker(pytest.mark.containers)
+            item.add_marker(pytest.mark.real_time("containers have real health checks and stops"))
             item.add_marker(pytest.mark.timeout(600))
 
 

@@ -27,7 +27,11 @@ from map_reduce.messages import MissingNode, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("browser"),
+    pytest.mark.real_time("the browser waits a limited time for each element"),
+]
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync")

@@ -96,3 +96,4 @@ def need(package: str) -> None:
 
 
 ENGINES = {"small": small_one, "dask": dask_here, "spark": spark_here, "ray": ray_here}
+REAL = [pytest.param(name, marks=pytest.mark.engines) for name in ("dask", "spark", "ray")]

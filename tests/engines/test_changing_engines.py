@@ -65,7 +65,8 @@ def meet(server, folder, count):
     return server.startup(range(200), wait_for_others, lambda key, ones: sum(ones))
 
 
-@pytest.mark.long
+@pytest.mark.engines
+@pytest.mark.real_time("the engine has to notice that its worker was killed")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
 def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monkeypatch):
@@ -165,7 +166,7 @@ def join(argument, inputs):
     return b"".join([argument, *inputs]), b""
 
 
-@pytest.mark.long
+@pytest.mark.engines
 def test_dask_by_its_address_needs_no_task_for_each_pair():
     with dask_cluster(n_workers=2, processes=False, protocol="tcp") as cluster:
         engine = resolve_engine(cluster.scheduler_address)
@@ -180,7 +181,7 @@ def test_dask_by_its_address_needs_no_task_for_each_pair():
         engine.close()
 
 
-@pytest.mark.long
+@pytest.mark.engines
 def test_dask_with_tls(tmp_path):
     dask = pytest.importorskip("dask")
     security = pytest.importorskip("distributed").Security.temporary()
@@ -196,7 +197,7 @@ def test_dask_with_tls(tmp_path):
             assert start_large_job(server).result(WAIT_S) == EXPECTED
 
 
-@pytest.mark.long
+@pytest.mark.engines
 @pytest.mark.timeout(600)
 def test_spark_takes_and_returns_more_than_its_limits():
     limits = {"spark.rpc.message.maxSize": "1", "spark.driver.maxResultSize": "2m"}

@@ -8,7 +8,7 @@ import os
 import threading
 
 import pytest
-from engines_here import ENGINES
+from engines_here import ENGINES, REAL
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from random_pipelines import draw_case
@@ -21,7 +21,7 @@ from map_reduce.util.scratch import remove_abandoned
 WAIT_S = 100
 
 
-@pytest.fixture(scope="module", params=ENGINES)
+@pytest.fixture(scope="module", params=["small", *REAL])
 def engine(request):
     """A server whose tasks run there."""
     with ENGINES[request.param]() as given, ServerInterface(given, quiet=True) as server:
@@ -134,6 +134,7 @@ def test_a_crash_is_reported_with_its_record(engine):
         engine.startup(range(64), crash, add).result(WAIT_S)
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_record_has_so_much_time_and_memory(engine):
     def takes_for_ever(number, item):
         if item == 50:

@@ -120,6 +120,7 @@ os.kill(os.getpid(), 9)
         assert server.attach(ran.stdout.strip()).result(WAIT_S) == [(n, 100) for n in range(7)]
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "read", lambda number: number == 399).start()
@@ -130,6 +131,7 @@ def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
     assert check_outcome(cluster, handle.id).masters > 1
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.parametrize("step", ["summed", "sorted"])
 def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, server, tmp_path, step):
     gate = Gate(tmp_path)
@@ -145,6 +147,7 @@ def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, serve
     assert check_outcome(cluster, handle.id).masters > 1
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
@@ -159,6 +162,7 @@ def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, 
     check_outcome(cluster, handle.id)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "joined", lambda pair: pair[0][1] >= 100).start()
@@ -169,6 +173,7 @@ def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
     check_outcome(cluster, handle.id)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     first_stage_again = tmp_path / "restarted"

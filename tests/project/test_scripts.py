@@ -85,6 +85,18 @@ def test_help_prints_the_usage(path: str) -> None:
     assert path in result.stdout
 
 
+def test_ci_names_its_steps_and_refuses_others() -> None:
+    lines = run(ROOT / ".ci/run", "--list").stdout.splitlines()
+    usual = {line.split()[0] for line in lines if "only if named" not in line}
+    assert {line.split()[0] for line in lines} - usual == {"ray", "spark", "slow"}
+    metadata = (ROOT / "pyproject.toml").read_text()
+    versions = {f"python-{version}" for version in re.findall(r"Python :: (3\.\d+)", metadata)}
+    assert {"tests", "dask", *versions} <= usual
+    refused = run(ROOT / ".ci/run", "tests", "nonsense")
+    assert refused.returncode == 1
+    assert "there is no step nonsense" in refused.stderr
+
+
 def test_contributing_explains_every_script() -> None:
     text = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     assert [path for path in SCRIPTS if f"`{path}`" not in text] == []

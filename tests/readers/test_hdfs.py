@@ -80,6 +80,7 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
             describe_input(hdfs.address(path))
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize("how", ["503", "truncated", "reset", "silent"])
 def test_a_failed_request_to_a_data_node_is_repeated(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch

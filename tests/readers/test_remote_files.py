@@ -354,6 +354,7 @@ def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
     assert web.failing["books/a.txt"] == (0, how)
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize(
     ("how", "gives_ranges"),
@@ -381,6 +382,7 @@ def test_a_failed_request_to_a_web_server_is_repeated(
     assert web.failing["a.txt"] == (0, how)
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize(
     ("how", "message"),

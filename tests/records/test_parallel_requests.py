@@ -84,6 +84,7 @@ def test_once_all_are_connected_no_thread_is_needed(asker, monkeypatch):
     assert [node.connections() for node in asker.nodes] == [1, 1, 1]
 
 
+@pytest.mark.real_time("it measures how long the replies take")
 def test_a_silent_node_delays_nobody_and_its_late_reply_is_not_taken_for_another(asker):
     asker.ask()
     silent = asker.nodes[1]

@@ -152,6 +152,7 @@ def test_a_silent_replica_does_not_hold_up_requests_to_the_others():
             assert ring.client.change(record, add_one, within_s=60).changed
 
 
+@pytest.mark.real_time("it measures how long the call takes")
 def test_without_a_majority_a_call_ends_in_time_and_says_so():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
@@ -279,6 +280,7 @@ def test_after_a_failed_write_no_reply_leaves_the_replica():
         assert ring.client.change(record, add_one).changed
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_call_ends_soon_when_its_records_are_closed():
     with RecordRing(3, timeout_s=0.2) as ring:
         record = ring.record(members=3)

@@ -20,6 +20,7 @@ def test_only_the_last_warnings_are_kept_and_links_lose_their_secrets():
     assert "hidden" not in "".join(texts)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 def test_the_view_of_the_nodes_has_their_warnings():
     with ChaosCluster(3) as cluster:

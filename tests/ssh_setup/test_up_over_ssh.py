@@ -23,6 +23,7 @@ pytestmark = [
     pytest.mark.skipif(
         "MAP_REDUCE_TEST_APART" not in os.environ, reason="needs scripts/suites/ssh"
     ),
+    pytest.mark.real_time("up and down wait a limited time for real nodes"),
 ]
 
 JOB = """

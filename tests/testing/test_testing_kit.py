@@ -49,6 +49,7 @@ def test_the_page_shows_what_it_says():
     assert reference.__doc__ is not None
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):

@@ -126,6 +126,7 @@ def test_processor_time_is_counted(pool: ProcessWorkerPool) -> None:
 # ------------------------------------------------------------------ how it ends
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize("then", [forever, without_the_lock, waiting_for_a_child])
 def test_a_task_that_runs_too_long_is_ended(
     pool: ProcessWorkerPool, gate: Gate, then: Callable[[], Any]
@@ -140,6 +141,7 @@ def test_a_task_that_runs_too_long_is_ended(
     assert process_of(pool) != pid
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_timeout_reports_roughly_where_it_was(pool: ProcessWorkerPool) -> None:
     def slow_third(index: int, item: Any) -> Any:
         if index == 2:
@@ -213,6 +215,7 @@ def test_a_traced_attempt_names_the_exact_record_it_died_at(
     assert re.search(rf"^  at .*\b{last}\b", failed.failure.message, re.MULTILINE)
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize(
     ("end", "cause", "sure"),
     [

@@ -226,6 +226,7 @@ def test_a_pool_that_closes_reports_neither(scratch: Path, gate: Gate, way_on: G
     assert all(ended.is_empty for ended in (present, *ends))
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.slow
 def test_the_deadline_of_the_next_attempt_is_counted_from_its_own_beginning(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
@@ -239,6 +240,7 @@ def test_the_deadline_of_the_next_attempt_is_counted_from_its_own_beginning(
     pid_of(ends[0].outcome())
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_the_current_attempt_runs_out_of_time_alone(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:

@@ -9,6 +9,7 @@ from queue import SimpleQueue
 from typing import Any
 
 import msgspec
+import pytest
 from worker_orders import WAIT_S, Ends, Gate, files_in, forever, order, process_pool, start
 
 from map_reduce.messages import MapOutput, MapWork, Rest, StartAttempt
@@ -47,6 +48,7 @@ def test_records_behind_a_heavy_one_are_given_back_while_it_is_mapped(
     assert rests.empty()
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_each_record_has_the_time_of_an_attempt(pool: ProcessWorkerPool) -> None:
     def slow(index: int, item: Any) -> Any:
         threading.Event().wait(0.4)

@@ -33,7 +33,7 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.session.cluster import connect
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
 
 CLUSTER = ClusterConfig(stabilize_interval_s=0.05, dead_after_s=0.3)
 WAIT_S = 40

@@ -33,6 +33,7 @@ def space(folder: Path) -> DiskSpace:
     return DiskSpace(DISK_BYTES, DISK_BYTES - sum(sizes))
 
 
+@pytest.mark.real_time("results expire after a second")
 def test_expired_results_go_first_and_a_job_that_waits_for_room_runs(tmp_path: Path) -> None:
     ring = MemoryRing(2, tmp_path)
 

@@ -80,6 +80,7 @@ def test_many_threads_submit_at_once(embedded: ServerInterface) -> None:
     assert results == [expected(5000 if number % 10 == 0 else 100) for number in range(40)]
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_many_clients_of_a_ring_with_little_time_to_answer() -> None:
     ring = MemoryRing(3)
     try:

@@ -253,6 +253,7 @@ def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
         ring.close()
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 @pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_the_master_goes_while_it_holds_a_request(

@@ -8,7 +8,7 @@ from waiting import eventually
 from map_reduce import Options, ServerInterface
 from map_reduce.testing import ChaosCluster
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.real_time("tasks are preempted after real waits")]
 
 
 class SlowFunction:

@@ -216,6 +216,7 @@ def test_a_node_with_other_settings_may_not_join(local_cluster):
         )
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_node_that_only_works_for_a_job_may_die():
     with (
         LocalCluster(4) as cluster,
@@ -236,6 +237,7 @@ def test_a_node_that_only_works_for_a_job_may_die():
         assert job.result(WAIT_S) == expected
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_master_that_pauses_for_a_second_keeps_its_job():
     with (
         LocalCluster(2) as cluster,

@@ -10,7 +10,7 @@ from map_reduce import counter
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
 
 WAIT_S = 60
 ITEMS = list(range(120))

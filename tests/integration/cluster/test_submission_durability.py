@@ -151,12 +151,14 @@ def test_members_that_lost_their_memory_are_gone(monkeypatch: pytest.MonkeyPatch
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_silent_members_are_gone_when_they_have_left_the_ring(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert not seen({HERE[0]: HERE[0]}, HERE[:1], monkeypatch)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.parametrize(
     "answers",
     [{HERE[0]: HERE[0]}, dict.fromkeys(HERE), {HERE[0]: Replica(HERE[0].address, 9)}],

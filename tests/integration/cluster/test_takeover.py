@@ -17,7 +17,7 @@ from map_reduce.errors import ClusterError, JobCancelledError, JobLostError
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
 
 WAIT_S = 60
 

@@ -145,6 +145,7 @@ def total(key: int, values: list[int]) -> int:
     return sum(values)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_path: Path) -> None:

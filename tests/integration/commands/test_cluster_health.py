@@ -39,6 +39,7 @@ def test_a_script_without_a_cluster_is_healthy():
     assert health.seen_at_s >= before_s
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.long
 def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
@@ -102,6 +103,7 @@ def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
         assert told_by_a_job(server).count("problem with") == 1
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.long
 def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call

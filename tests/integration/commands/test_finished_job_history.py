@@ -141,6 +141,7 @@ def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
         again.close()
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_job_is_remembered_if_its_master_dies_before_announcing_the_end(
     ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
 ) -> None:

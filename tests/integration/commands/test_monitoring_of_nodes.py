@@ -26,6 +26,7 @@ def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
         connection.close()
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with open(log, "wb") as file:

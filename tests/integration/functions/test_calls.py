@@ -70,6 +70,7 @@ def test_only_the_record_that_failed_is_called_again(server, service, client):
     assert service.calls == {number: 3 if number % 10 == 3 else 1 for number in range(50)}
 
 
+@pytest.mark.real_time("rates and waits are measured with a real clock")
 def test_the_wait_that_a_service_names_is_kept_up_to_the_bound(server, service):
     waits = {0: "0.5", 1: "86400"}
     service.answer = lambda number, count: count == 1 and (429, {"Retry-After": waits[number]})
@@ -119,6 +120,7 @@ def test_origins_counters_and_prints_belong_to_their_records(server, service):
     assert texts[1::2] == [text.replace("before", "after") for text in texts[::2]]
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize("client", [client_of, async_client_of])
 def test_the_time_limit_is_for_each_call(server, service, client):
     service.answer = lambda number, count: service.take_time(WAIT_S if number == 3 else 0)
@@ -128,6 +130,7 @@ def test_the_time_limit_is_for_each_call(server, service, client):
     assert service.calls[3] == 1
 
 
+@pytest.mark.real_time("rates and waits are measured with a real clock")
 @pytest.mark.long
 def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server, service):
     service.answer = lambda number, count: count == 1 and 503
@@ -220,6 +223,7 @@ def test_with_the_cache_only_failed_and_new_records_are_called(server, service):
     assert set(service.calls - before) == {100, *range(4, 50, 9)}
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.long
 def test_on_a_ring_whose_master_is_killed_limits_hold_and_few_calls_are_repeated(service):
     service.answer = lambda number, count: service.take_time(0.05)

@@ -169,6 +169,7 @@ def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
     )
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.long
 def test_a_clean_up_that_hangs_or_fails_is_logged(monkeypatch, caplog):
     monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 2.0)

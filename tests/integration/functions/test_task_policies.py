@@ -146,6 +146,7 @@ def test_a_line_that_ends_its_process_is_left_out_of_one_of_many_files(server, t
         server.startup(f"{tmp_path}/*.txt", deeds, sum_of).result(WAIT_S)
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_record_that_never_ends_is_left_out(server):
     options = Options(on_bad_record=Skip(up_to=1), timeout_s=1.0)
     handle = server.startup(["a", "hang", "b"], deeds, sum_of, options=options)
@@ -225,6 +226,7 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
     assert len(set(attempts.read_text().split())) == 2
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_task_has_the_time_that_its_job_gives_it(server):
     with pytest.raises(TaskTimeoutError, match=r"still running after 0\.5 s") as caught:
         server.startup(["hang"], deeds, sum_of, options=Options(timeout_s=0.5)).result(WAIT_S)
@@ -285,6 +287,7 @@ def test_memory_that_grows_step_by_step_is_bounded(server):
     assert isinstance(caught.value.original, MemoryError)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 def test_counters_and_bad_records_outlive_the_master():
     def map(number, item):

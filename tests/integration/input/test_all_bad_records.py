@@ -146,6 +146,7 @@ def test_in_the_shell(tmp_path):
     assert [(row["number"], row["record"]) for row in rows] == [(n, "b") for n in range(1, 300, 2)]
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 def test_the_master_dies(tmp_path):
     gate = tmp_path / "gate"

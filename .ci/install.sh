@@ -1,0 +1,63 @@
+# shellcheck shell=bash
+# Installs the programs that the steps of .ci/run need. Sourced by it, not run.
+
+apt_install() {
+    local sudo=
+    command -v apt-get >/dev/null || return 1
+    [ "$(id -u)" = 0 ] || sudo=sudo
+    say "Installing with apt: $*"
+    {
+        timeout 120 $sudo apt-get update -qq &&
+            timeout 300 $sudo apt-get install -y -qq --no-install-recommends "$@"
+    } >"$WORK/apt.log" 2>&1 && return
+    tail -n 15 "$WORK/apt.log" | mask_addresses
+    return 1
+}
+
+install_basics() {
+    local bare
+    # In a shell of its own, because find_python ends its shell if it finds no Python.
+    if ! (find_python); then
+        bare=$(describe_python python3) || true
+        case $bare in
+            "bare "*) apt_install "python${bare:5:4}-venv" || apt_install python3-venv ;;
+            *) apt_install python3 python3-venv ;;
+        esac || true # The next find_python says what is missing.
+    fi
+    command -v git >/dev/null || apt_install git || say 'No git'
+    # For the compiled part, which the package does without if this fails.
+    command -v cc >/dev/null || apt_install gcc libc6-dev python3-dev || say 'No C compiler'
+}
+
+# For the chosen steps. If an installation fails, its step says that it is skipped.
+install_programs() (
+    set +e
+    if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
+    if is_chosen hadoop || is_chosen spark; then install_java; fi
+    if is_chosen ssh || is_chosen dask || is_chosen ray; then # They make networks of their own.
+        PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2
+    fi
+    if is_chosen ssh; then install_ssh_server; fi
+    for version in 3.14 3.15; do
+        if is_chosen "python-$version"; then install_python $version; fi
+    done
+)
+
+install_java() {
+    [ -e /usr/share/java/jersey1-servlet.jar ] && command -v java >/dev/null ||
+        apt_install default-jre-headless libjersey1-servlet-java
+}
+
+# The test starts servers of its own. While the file below exists, the system's does not start.
+install_ssh_server() {
+    [ "$(id -u)" = 0 ] && [ ! -x /usr/sbin/sshd ] || return 0
+    mkdir -p /etc/ssh && touch /etc/ssh/sshd_not_to_be_run && apt_install openssh-server
+}
+
+# Few systems have the newest versions yet; conda-forge has them.
+install_python() {
+    [ -z "$(python_of_version "$1")" ] && command -v micromamba >/dev/null || return 0
+    say "Installing with micromamba: Python $1"
+    timeout 300 micromamba create --yes --quiet --prefix "$STATE/python-$1" \
+        --override-channels --channel conda-forge "python=$1" 2>&1 | tail -n 15 | mask_addresses
+}
