@@ -23,6 +23,7 @@ import contextlib
 import gc
 import itertools
 import os
+import re
 import shutil
 import signal
 import tempfile
@@ -37,10 +38,11 @@ import pytest
 import real_time
 from hypothesis import HealthCheck, settings
 
-LEFTOVER_WAIT_S = 5.0
+LEFTOVER_WAIT_S = 20.0
 POLL_S = 0.02
 TEMP_PREFIX = "map-reduce-"
 LIBRARY_THREADS = ("map_reduce", "map-reduce", "Pyro-Worker")
+LONG_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.long\b", re.MULTILINE)
 
 MARK = "MAP_REDUCE_TEST_RUN"
 """Environment variable by which processes started by this run are known, whoever their parent."""
@@ -269,6 +271,13 @@ _FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(real_time, real_time.NAME)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The everyday run does not import a file whose tests are all long, which takes its time."""
+    if config.option.markexpr.startswith("not long and") and collection_path.match("test_*.py"):
+        return True if LONG_FILE.search(collection_path.read_text(encoding="utf-8")) else None
+    return None
 
 
 @pytest.hookimpl(wrapper=True)

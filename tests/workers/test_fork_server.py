@@ -127,6 +127,7 @@ def test_a_node_whose_program_has_blocked_sigchld_notices_ends(scratch: Path) ->
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
+@pytest.mark.real_time("it has half a second before the pool asks for a new worker")
 def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
     scratch: Path,
     gate: Gate,
@@ -199,6 +200,7 @@ def test_a_worker_that_its_fork_server_has_paused_goes_on_when_that_dies(
         wait_for(lambda: worker.status() != psutil.STATUS_STOPPED)
 
 
+@pytest.mark.real_time("it has half a second before the pool asks for a new worker")
 def test_a_fork_server_that_is_suspended_is_replaced(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,6 +35,8 @@ from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.credentials import AUTHORITIES_NAME
 from map_reduce.transport.roles import Role
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 TEXT = ["a b a", "b c", "a"]
 COUNTS = {"a": 3, "b": 2, "c": 1}

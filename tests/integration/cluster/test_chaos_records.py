@@ -10,7 +10,7 @@ from map_reduce.records.record import Birth
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
 
-pytestmark = pytest.mark.real_time("nodes notice a death by real timeouts")
+pytestmark = [pytest.mark.real_time("nodes notice a death by real timeouts"), pytest.mark.long]
 
 WAIT_S = 60
 

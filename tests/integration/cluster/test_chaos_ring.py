@@ -21,7 +21,7 @@ from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos import check_lookups, ring_under_chaos
 from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
 
-pytestmark = pytest.mark.real_time("nodes notice a death by real timeouts")
+pytestmark = [pytest.mark.real_time("nodes notice a death by real timeouts"), pytest.mark.long]
 
 QUICK = {"MR_DEAD_AFTER": "1", "MR_STABILIZE_INTERVAL": "0.1", "MR_REQUEST_TIMEOUT": "0.3"}
 """A pause of more than a second is a death, and the ring closes over it at once."""

@@ -16,6 +16,8 @@ from map_reduce.client.submission import submit
 from map_reduce.errors import JobLostError
 from map_reduce.job import Job
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 DISK_BYTES = 400_000
 

@@ -21,6 +21,8 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 
+pytestmark = pytest.mark.long
+
 COMMAND = [sys.executable, "-m", "map_reduce"]
 
 

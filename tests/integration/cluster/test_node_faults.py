@@ -16,6 +16,8 @@ from map_reduce.engines import ExecutorEngine
 from map_reduce.errors import InputError, MapReduceError
 from map_reduce.testing import ChaosCluster
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 120
 SKIP = Options(on_bad_record="skip:60%")
 
@@ -102,7 +104,6 @@ def check_jobs_reach_the_equipped_node(server):
     assert [bad.where for bad in job.skipped] == ["item 9"]
 
 
-@pytest.mark.long
 def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
     with ChaosCluster(3) as cluster:
         with monkeypatch.context() as patch:
@@ -130,7 +131,6 @@ class InTurn:
             executor.shutdown()
 
 
-@pytest.mark.long
 def test_one_of_three_workers_of_an_engine_has_them(tmp_path, monkeypatch):
     def worker():
         executor = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))

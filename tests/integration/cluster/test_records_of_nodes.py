@@ -5,6 +5,8 @@ import pytest
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.records.record import Birth
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_a_client_keeps_a_record_on_the_nodes(ring_of, size):

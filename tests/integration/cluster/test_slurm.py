@@ -13,7 +13,10 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = ROOT / "deploy/slurm.sh"
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Slurm is for Linux")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="Slurm is for Linux"),
+    pytest.mark.long,
+]
 
 PROGRAM = """
 import os, sys
@@ -129,7 +132,6 @@ def test_a_wrong_start_is_reported(commands: Path) -> None:
     assert "sbatch --nodes=4 deploy/slurm.sh python program.py" in result.stderr
 
 
-@pytest.mark.long
 def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) -> None:
     """The first host knows its own name as an address that only it can use."""
     command(commands, "scontrol", SCONTROL)

@@ -26,6 +26,8 @@ from map_reduce.records.record import Birth
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
+pytestmark = pytest.mark.long
+
 ITEMS = 40
 WAIT_S = 30.0
 CLEAN_S = 90.0  # a node that a busy machine let miss a job's end hears of it when it next repairs

@@ -18,6 +18,8 @@ import pytest
 from map_reduce._version import VERSION
 from map_reduce.client.server_interface import ServerInterface
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[3]
 RELEASE = "0e30224"
 
@@ -146,7 +148,6 @@ def total(key: int, values: list[int]) -> int:
 
 
 @pytest.mark.real_time("nodes notice a death by real timeouts")
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_path: Path) -> None:
     with ExitStack() as rest:

@@ -30,6 +30,8 @@ from map_reduce.session import cluster
 from map_reduce.transport.connection_pool import _connect_socket
 from map_reduce.transport.pyro import PyroTransport
 
+pytestmark = pytest.mark.long
+
 
 def test_a_script_without_a_cluster_is_healthy():
     with ServerInterface("embedded", slots=1, quiet=True) as server:
@@ -40,7 +42,6 @@ def test_a_script_without_a_cluster_is_healthy():
 
 
 @pytest.mark.real_time("nodes notice a death by real timeouts")
-@pytest.mark.long
 def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     assert main(["ring", "--wait", "60", "--address", address]) == 0
@@ -75,7 +76,6 @@ def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsy
         job.release()
 
 
-@pytest.mark.long
 def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     problems = [HealthProblem("disk", "the disk is full")]
@@ -104,7 +104,6 @@ def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
 
 
 @pytest.mark.real_time("nodes notice a death by real timeouts")
-@pytest.mark.long
 def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     why = f"{address} is cut off"

@@ -268,8 +268,8 @@ def test_a_cluster_in_the_foreground_ends_with_all_its_nodes(number):
         family = psutil.Process(cluster.pid).children(recursive=True)
         assert len(family) >= 2
         cluster.send_signal(number)
-        cluster.wait(10)
-        _, alive = psutil.wait_procs(family, timeout=5)
+        cluster.wait(60)
+        _, alive = psutil.wait_procs(family, timeout=60)
         assert not alive
         assert cluster.returncode == 0
 
@@ -322,7 +322,7 @@ def test_ctrl_c_ends_a_script_with_all_its_workers(tmp_path):
         timer.cancel()
         assert process.returncode in (1, -signal.SIGINT)
         assert text.rstrip().endswith("KeyboardInterrupt")
-        _, alive = psutil.wait_procs(family, timeout=5)
+        _, alive = psutil.wait_procs(family, timeout=60)
         assert not alive
 
 

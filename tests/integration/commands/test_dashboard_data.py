@@ -12,6 +12,8 @@ from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError, UserCodeError
 
+pytestmark = pytest.mark.long
+
 
 def inverse(number: int, item: int) -> list[tuple[int, float]]:
     return [(item % 7, 1 / item)]

@@ -25,6 +25,8 @@ from map_reduce.jobs.master.master import JobMaster
 from map_reduce.messages import GetPastJobs, ListPastJobs, Message
 from map_reduce.messages.identifiers import Address
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 
 

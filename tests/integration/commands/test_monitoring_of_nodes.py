@@ -15,6 +15,8 @@ from map_reduce.errors import Unreachable
 from map_reduce.server import node as node_module
 from map_reduce.session.node_process import NodeLaunch, terminate_all
 
+pytestmark = pytest.mark.long
+
 
 def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout_s)

@@ -14,6 +14,8 @@ from map_reduce import ServerInterface
 from map_reduce.cli.entry_point import main
 from map_reduce.errors import JobCancelledError
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 
 

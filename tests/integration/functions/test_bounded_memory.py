@@ -6,6 +6,8 @@ import pytest
 
 from map_reduce import Options, ServerInterface
 
+pytestmark = pytest.mark.long
+
 TIGHT = Options(memory_mb_max=128, timeout_s=1200)
 
 

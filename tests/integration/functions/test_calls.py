@@ -15,6 +15,8 @@ from map_reduce import Options, Retry, counter, origin
 from map_reduce.errors import BadRecordsError, JobCancelledError, MapError, TaskTimeoutError
 from map_reduce.testing import ChaosCluster
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 90
 QUICK = Retry(attempts=4, on=OSError, backoff_s=0.01)
 SKIP = Options(on_bad_record="skip:100%")
@@ -131,7 +133,6 @@ def test_the_time_limit_is_for_each_call(server, service, client):
 
 
 @pytest.mark.real_time("rates and waits are measured with a real clock")
-@pytest.mark.long
 def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server, service):
     service.answer = lambda number, count: count == 1 and 503
     calls = server.read(range(20), options=Options(timeout_s=1.0))
@@ -182,7 +183,6 @@ def test_cancelling_stops_new_calls(server, service):
     assert len(service.calls) == 6
 
 
-@pytest.mark.long
 def test_after_a_crash_of_a_worker_only_the_latest_calls_are_repeated(server, service, tmp_path):
     service.answer = lambda number, count: service.take_time(
         3.0 if (number, count) == (150, 1) else 0
@@ -201,7 +201,6 @@ def test_after_a_crash_of_a_worker_only_the_latest_calls_are_repeated(server, se
     assert service.calls.total() < 220
 
 
-@pytest.mark.long
 def test_a_record_that_always_crashes_its_worker_is_found(server):
     def crash_at_9(number):
         return os._exit(1) if number == 9 else number
@@ -224,7 +223,6 @@ def test_with_the_cache_only_failed_and_new_records_are_called(server, service):
 
 
 @pytest.mark.real_time("nodes notice a death by real timeouts")
-@pytest.mark.long
 def test_on_a_ring_whose_master_is_killed_limits_hold_and_few_calls_are_repeated(service):
     service.answer = lambda number, count: service.take_time(0.05)
     with ChaosCluster(3) as cluster, cluster.server() as server:

@@ -96,7 +96,6 @@ def test_each_job_on_a_ring_equals_its_run_in_a_fresh_process(local_cluster, tmp
         check(server, rounds, tmp_path / "gate")
 
 
-@pytest.mark.long
 def test_each_of_many_small_jobs_needs_one_process_for_each_slot():
     with ServerInterface("embedded", slots=2, quiet=True) as server:
         jobs = [

@@ -20,6 +20,8 @@ from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.machine import find_gpus, processors
 from map_reduce.workers.pool import idle
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -132,7 +134,6 @@ def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
     assert len(noted(tmp_path / "log")) <= 2  # a waiting task can begin before the job has failed
 
 
-@pytest.mark.long
 def test_a_set_up_has_its_own_time_limit(server):
     @per_worker
     def slow():
@@ -170,7 +171,6 @@ def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
 
 
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
-@pytest.mark.long
 def test_a_clean_up_that_hangs_or_fails_is_logged(monkeypatch, caplog):
     monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 2.0)
 
@@ -224,7 +224,6 @@ def note(text):
 """
 
 
-@pytest.mark.long
 def test_the_cache_sees_the_code_but_not_the_value_and_a_script_cleans_up(tmp_path):
     (tmp_path / "helpers.py").write_text(HELPERS)
     env = {**os.environ, "PYTHONPATH": str(ROOT), "MR_CACHE_FOLDER": str(tmp_path / "cache")}
@@ -263,7 +262,6 @@ def test_mistakes_are_named():
         NodeConfig(gpus="all")
 
 
-@pytest.mark.long
 def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
 
@@ -292,7 +290,6 @@ def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
         distinct(server, int, gpus_per_worker=2)
 
 
-@pytest.mark.long
 def test_on_a_ring_a_missing_package_moves_the_task(tmp_path):
     @per_worker
     def model():
@@ -319,7 +316,6 @@ def test_gpus_are_found(tmp_path, monkeypatch):
     assert find_gpus("none") == ()
 
 
-@pytest.mark.long
 def test_threads_are_limited_to_a_workers_share_unless_the_user_has_set_them(monkeypatch):
     for name in THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -353,9 +349,7 @@ with ServerInterface(slots=os.cpu_count()) as server:
 """
 
 
-@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="it counts threads in /proc")
-@pytest.mark.long
 def test_numpy_starts_no_threads_in_workers():
     pytest.importorskip("numpy")
     env = {name: value for name, value in os.environ.items() if name not in THREAD_VARIABLES}
@@ -364,7 +358,6 @@ def test_numpy_starts_no_threads_in_workers():
     assert printed == "{0: '1'}\n" * 4
 
 
-@pytest.mark.long
 def test_on_an_engine_values_are_cleaned_up_and_limits_are_refused(tmp_path):
     model = logged_model(tmp_path / "log")
     with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:

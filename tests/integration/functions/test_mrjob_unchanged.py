@@ -18,6 +18,8 @@ from map_reduce.mrjob.compat import jobconf_from_env
 from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.mrjob.step import StepFailedException
 
+pytestmark = pytest.mark.long
+
 PROJECT = {
     "installed/mrjob/__init__.py": "raise ImportError('this is the other mrjob')",
     "own/base.py": """
@@ -88,7 +90,6 @@ def launch(tmp_path):
     return launch
 
 
-@pytest.mark.long
 def test_a_program_and_its_tests_run_as_they_are(launch):
     assert launch("own/count.py --no-conf -r inline a.txt").stdout == COUNTED
     assert launch("own/count.py --no-conf -r inline").stdout == "'end'\t0\n"
@@ -133,7 +134,6 @@ def test_each_file_has_a_mapper_that_knows_its_place(run):
     assert run(Places, files) == places
 
 
-@pytest.mark.long
 def test_mappers_that_take_over_lines_know_where_they_begin(run):
     class Offsets(MRJob):
         def mapper_init(self):
@@ -194,7 +194,6 @@ def test_overrides_of_whole_tasks_are_called(run):
     assert run(Overrides, {"a": b"a\nb\nA\n"}) == [("A", -2), ("B", -1)]
 
 
-@pytest.mark.long
 def test_counters_start_the_time_limit_again(run):
     class Slow(MRJob):
         def mapper(self, _, line):
@@ -229,7 +228,6 @@ def test_a_failure_names_its_step(run):
     assert isinstance(error, KeyError)
 
 
-@pytest.mark.long
 def test_local_runs_replace_only_their_own_output(tmp_path):
     def run():
         job = Places(["--no-conf", "-q", "-r", "local", "-o", str(tmp_path)]).sandbox()

@@ -17,6 +17,8 @@ from map_reduce.mrjob.compat import jobconf_from_env
 from map_reduce.testing import ChaosCluster
 from map_reduce.util.user_warnings import warn
 
+pytestmark = pytest.mark.long
+
 NAME = "SHOP_API_KEY"
 TEXTS = ["cat", "dog", "cow"]
 SKIPPING = Options(cache=True, on_bad_record="skip:1")
@@ -119,7 +121,6 @@ class Places(MRJob):
             yield name, jobconf_from_env(name)
 
 
-@pytest.mark.long
 def test_the_paths_that_an_mrjob_program_gets_stay_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,7 +134,6 @@ def test_the_paths_that_an_mrjob_program_gets_stay_whole(
     assert places == {str(output), f"{path}#{path.name}"}
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
 def test_a_cluster_learns_the_secrets_that_functions_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     with ChaosCluster(1, keep_data=True) as cluster, cluster.server() as server:

@@ -16,6 +16,8 @@ from map_reduce.errors import BadRecordsError, JobError, OutputError
 from map_reduce.jobs.master import journal
 from map_reduce.testing import ChaosCluster
 
+pytestmark = pytest.mark.long
+
 ANY = Options(on_bad_record="skip")
 
 
@@ -76,7 +78,6 @@ def test_an_item_that_does_not_pickle_is_none(server):
     assert [(bad.record, bad.source) for bad in job.bad_records()] == [(None, 7)]
 
 
-@pytest.mark.long
 def test_a_record_that_ends_its_process(server):
     job = server.startup(
         [1, 2, 3], lambda _, n: os._exit(1) if n == 2 else [], reducers.sum, options=ANY
@@ -124,7 +125,6 @@ with ServerInterface(slots=2, quiet=True) as server:
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("items", "reused"), [("ints", "True 900"), ("rows", "False 900")])
 def test_with_the_cache(tmp_path, items, reused):
     script = tmp_path / "job.py"
@@ -136,7 +136,6 @@ def test_with_the_cache(tmp_path, items, reused):
         assert ran.stdout.strip() == expected, ran.stderr
 
 
-@pytest.mark.long
 def test_in_the_shell(tmp_path):
     (tmp_path / "in.txt").write_text("a 1\nb\n" * 150)
     command = [sys.executable, "-m", "map_reduce", "run", "in.txt", "--map", "fields(2)"]

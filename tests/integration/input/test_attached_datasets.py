@@ -16,6 +16,8 @@ from map_reduce.client.attached_dataset import attach_dataset
 from map_reduce.errors import JobError
 from map_reduce.testing import ChaosCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ChaosCluster]:

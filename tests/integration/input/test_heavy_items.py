@@ -18,6 +18,8 @@ from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.session.cluster import Session
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60
 ITEMS = 12
 WORKERS = 3

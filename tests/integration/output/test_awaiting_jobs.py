@@ -11,6 +11,8 @@ import pytest
 from map_reduce import ServerInterface, maps, reducers
 from map_reduce.errors import JobCancelledError, JobLostError, UserCodeError
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 30.0
 
 
@@ -68,7 +70,6 @@ def test_after_a_timeout_the_job_goes_on_and_can_be_awaited_again(server, gate):
     time_out_and_await_again(start_blocked(server, gate), gate)
 
 
-@pytest.mark.long
 def test_a_timeout_ends_the_wait_although_the_master_holds_its_answers(local_cluster, gate):
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as remote:
         time_out_and_await_again(start_blocked(remote, gate), gate)

@@ -21,6 +21,8 @@ from map_reduce.client.submission import submit
 from map_reduce.errors import MapError
 from map_reduce.job import Job
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 
 
