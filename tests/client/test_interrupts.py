@@ -69,7 +69,7 @@ def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], boo
     """Whether the job is waited for, while all workers are busy."""
     node = server._access._node
     assert node is not None
-    return lambda: job._wait_lock.locked() and len(node._pool.running()) == 2
+    return lambda: job._wait_lock.locked() and len(node._parts.local.pool.running()) == 2
 
 
 WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {

@@ -19,6 +19,7 @@ from map_reduce.jobs.master.job_watch import JobWatch
 from map_reduce.jobs.master.mailbox import Mailbox
 from map_reduce.jobs.master.master import JobMaster
 from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.jobs.master.state import MasterState
 from map_reduce.jobs.master.watcher import Watcher
 from map_reduce.messages import (
     AttemptId,
@@ -45,10 +46,7 @@ class LockChecked:
         return getattr(self._what, name)
 
 
-LOCKED_IN_MASTER = {
-    *("_name", "_journal", "_scheduler", "_writing", "_pending_batch", "_ending"),
-    *("_is_waiting", "_waiting_for", "_end_notice"),
-}
+LOCKED_IN_MASTER = {"_writing", "_pending_batch", "_is_waiting", "_end_notice"}
 """The attributes of a master that its lock guards."""
 
 
@@ -66,7 +64,7 @@ class GuardedMailbox(Mailbox[Any]):
 
 
 class GuardedMaster(JobMaster):
-    """Its attributes change with their lock held, and its progress is read with it."""
+    """Its attributes change with their lock held."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -77,9 +75,21 @@ class GuardedMaster(JobMaster):
             assert self._lock.locked(), f"{name} without the lock"
         super().__setattr__(name, value)
 
-    def _progress(self) -> Any:
-        assert self._lock.locked(), "progress without the lock"
-        return super()._progress()
+
+class GuardedState(MasterState):
+    """All its attributes change with its lock held, and its progress is read with it."""
+
+    def __init__(self, *args: Any, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self._made = True
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        assert "_made" not in self.__dict__ or self.lock.locked(), f"{name} without the lock"
+        super().__setattr__(name, value)
+
+    def progress(self) -> Any:
+        assert self.lock.locked(), "progress without the lock"
+        return super().progress()
 
 
 @pytest.fixture
@@ -110,6 +120,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     after(MasterRegistry, lambda self: guard(self, self._lock, "_jobs", "_released"))
     after(MasterRegistry, instances.append)
     monkeypatch.setattr(registry, "JobMaster", GuardedMaster)
+    monkeypatch.setattr(master_module, "MasterState", GuardedState)
     monkeypatch.setattr(master_module, "Mailbox", GuardedMailbox)
     monkeypatch.setattr(watcher, "JobWatch", GuardedWatch)
     return instances

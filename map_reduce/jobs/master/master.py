@@ -14,7 +14,8 @@ They wait in the job's queue (``mailbox.py``).
 
 A pipeline has one scheduler for each stage (``scheduling/stages.py``). When the end of a stage is
 written, the master goes on with the scheduler of the next one. If the job has a cache, another
-thread stores the stage there first.
+thread stores the stage there first (``stage_ends.py``). Questions about the job are answered from
+the master's state (``state.py``).
 
 The node's masters share a pool of threads. One thread at a time handles a job's events, in order; a
 job without events has no thread. On a node that is alone (``MasterContext.alone``), the thread that
@@ -32,7 +33,6 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -49,6 +49,8 @@ from map_reduce.jobs.master.journal import Fenced, Journal
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
 from map_reduce.jobs.master.orders import Orders, without_lease
 from map_reduce.jobs.master.specification import read_specification
+from map_reduce.jobs.master.stage_ends import StageEnder
+from map_reduce.jobs.master.state import MasterState
 from map_reduce.jobs.scheduling.effects import (
     Allow,
     Commit,
@@ -70,8 +72,7 @@ from map_reduce.jobs.scheduling.events import (
 from map_reduce.jobs.scheduling.partitioning import check_partition_count
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.stages import StageSequence
-from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd, parts_from
-from map_reduce.jobs.scheduling.task_report import describe_tasks
+from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
 from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     CUT_OFF,
@@ -84,25 +85,19 @@ from map_reduce.messages import (
     Done,
     EndJob,
     Failure,
-    Figures,
     GetJob,
     GetTasks,
     GivenBack,
-    JobLine,
     JobOver,
     JobSpec,
     JobStatus,
     Message,
     NoJob,
-    Progress,
-    Tally,
 )
-from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.transport.effects import Sleep
-from map_reduce.util.environment import Secrets
 
 log = logging.getLogger(__name__)
 
@@ -116,8 +111,6 @@ yields the thread to other jobs."""
 
 END_S_MAX = 2.0
 """Closing a master waits at most this long for the event that it is handling."""
-
-COUNTERS_IN_LINE_MAX = 20
 
 RETRY_S = 0.25
 """The pause between two tries to become master while the record's members can't be reached."""
@@ -151,7 +144,7 @@ _Mail = Event | _Superseded | _Shutdown | _StageStored
 
 
 class JobMaster:
-    """The master of one job: handles its events in order and answers questions about it.
+    """The master of one job: handles its events in order.
 
     Args:
         seen_epoch: the previous master's epoch, or 0 if there was none.
@@ -168,6 +161,7 @@ class JobMaster:
     ) -> None:
         self.job_id = job_id
         self.spec_ref = spec
+        self.state = MasterState(context, job_id, spec, is_takeover=seen_epoch > 0)
         self.ended_s: float | None = None
         self.result_ttl_s = 0.0  # 0: the node's setting
         self._context = context
@@ -178,24 +172,15 @@ class JobMaster:
         self._thread_id = 0  # the thread that handles an event
         self._orders: Orders | None = None  # once this node is the master
         self._search: RestoredWorkSearch | None = None  # the same
+        self._ender: StageEnder | None = None  # once the specification is read
         self._cleanup = ExitStack()
         self._closing = threading.Event()
-        self._lock = threading.Lock()
-        self._name = self._owner = self._title = ""
-        self._secrets: Secrets = ()
-        self._submitted_at_s = 0.0  # 0.0: unknown
-        self._journal: Journal | None = None
-        self._scheduler: JobScheduler | None = None
-        self._stages: StageSequence | None = None  # set before the scheduler
-        self._stage_end: StageEnd | None = None  # decided, but perhaps not written yet
-        self._job_end: JobEnd | None = None  # the same
+        self._lock = self.state.lock
         self._started_s = context.clock.now_s()
         self._writing = False
         self._pending_batch: Commit | None = None
         self._cancel = ""
-        self._waiting_for: tuple[Address, ...] = ()
         self._is_waiting = False  # for its record
-        self._ending: JobEnd | None = None
         self._end_notice: EndJob | None = None
 
     def put(self, event: _Mail) -> bool:
@@ -231,7 +216,7 @@ class JobMaster:
     def current_epoch(self) -> int:
         """The epoch in which this node is or becomes the master; ``CUT_OFF`` if it cannot write."""
         with self._lock:
-            journal = self._journal
+            journal = self.state.journal
             alive_s = self._started_s if journal is None else journal.wrote_s
             lease_s = self._context.leases.lease_s if journal is None else journal.lease_s
             quiet_s = self._context.clock.now_s() - alive_s
@@ -242,94 +227,25 @@ class JobMaster:
     def is_claimed(self) -> bool:
         """Whether this is or was the master. Until then, nodes' reports are not meant for it."""
         with self._lock:
-            return self._journal is not None and self._journal.epoch > 0
+            return self.state.journal is not None and self.state.journal.epoch > 0
 
     @property
     def is_stuck(self) -> bool:
         """Whether the job waits for nodes without which its record cannot be written."""
         with self._lock:
-            return bool(self._waiting_for)
+            return bool(self.state.waiting_for)
 
     @property
     def was_master(self) -> bool:
-        return self._scheduler is not None
+        return self.state.scheduler is not None
 
     def status(self, message: GetJob) -> JobStatus | Busy:
         """Answer a client's request for the job's progress and results."""
-        with self._lock:
-            if self._stages is None and self._seen_epoch:
-                return Busy()  # without the specification, a pipeline would look like a plain job
-            ending, first_part = self._ending, message.first_part
-            with_details = message.tally or (ending is not None and not first_part)
-            parts = () if ending is None else ending.parts
-            return JobStatus(
-                self.job_id,
-                self._name,
-                self._progress(),
-                parts_from(first_part, parts),
-                len(parts),
-                failure=None if ending is None else ending.failure,
-                master=self._context.me.member,
-                epoch=0 if self._journal is None else self._journal.epoch,
-                waiting_for=self._waiting_for,
-                tally=self._tally() if with_details else Tally(),
-                figures=self._figures() if with_details else Figures(),
-                owner=self._owner,
-                title=self._title,
-                spec=self.spec_ref,
-            )
+        return self.state.status(message)
 
     def tasks(self, message: GetTasks) -> Message:
-        """The states of the job's tasks, as far as this master knows them."""
-        with self._lock:
-            if self._scheduler is None:
-                return NoJob(self.job_id)
-            return describe_tasks(self._scheduler, self._context.clock.now_s())
-
-    def line(self, counters: bool = True) -> JobLine:
-        """Summarize the job for the node's list of jobs."""
-        with self._lock:
-            tally = self._tally()
-            return JobLine(
-                self.job_id,
-                self._name,
-                self._progress(),
-                tally.counters[:COUNTERS_IN_LINE_MAX] if counters else (),
-                tally.records_skipped + tally.keys_skipped,
-                0 if self._journal is None else self._journal.epoch,
-                self._waiting_for,
-                figures=Figures() if self._ending is None else self._ending.figures,
-                owner=self._owner,
-                title=self._title,
-            )
-
-    def _tally(self) -> Tally:
-        if self._ending is not None:
-            written = None if self._journal is None else self._journal.state.ending
-            return (written or self._ending).tally  # a long list of blocks is stored apart there
-        return Tally() if self._scheduler is None else self._scheduler.ledger.tally.shown()
-
-    def _figures(self) -> Figures:
-        if self._ending is not None:
-            return self._ending.figures
-        if self._scheduler is None or self._stages is None:
-            return Figures()
-        return self._stages.figures(self._scheduler.figures())
-
-    def _progress(self) -> Progress:
-        if self._ending is not None:
-            return self._ending.progress
-        if self._stages is None:
-            return Progress("waiting", elapsed_s=self._elapsed_s(self._seen_epoch > 0))
-        if self._scheduler is None:
-            elapsed_s = max(0.0, self._elapsed_s(self._seen_epoch > 0) - self._stages.elapsed_s)
-            return self._stages.progress(Progress("waiting", elapsed_s=elapsed_s))
-        return self._stages.progress(self._scheduler.progress(self._context.clock.now_s()))
-
-    def _elapsed_s(self, is_takeover: bool) -> float:
-        """How long earlier masters have had the job, by the clocks of two machines."""
-        known = is_takeover and self._submitted_at_s
-        return max(0.0, time.time() - self._submitted_at_s) if known else 0.0
+        """Answer a client's request for the states of the job's tasks."""
+        return self.state.tasks()
 
     def drop(self) -> None:
         """End the master soon, because the job is no longer wanted."""
@@ -342,9 +258,13 @@ class JobMaster:
         self.put(_Shutdown())
         if self._thread_id != threading.get_ident() and not self._stopped.wait(END_S_MAX):
             log.error("job %s: its master did not end within %g s", self.job_id, END_S_MAX)
-        if self.ended_s is None and self._journal is not None and self._scheduler is not None:
+        if (
+            self.ended_s is None
+            and self.state.journal is not None
+            and self.state.scheduler is not None
+        ):
             try:
-                self._context.driver.finish(self._journal.resign())
+                self._context.driver.finish(self.state.journal.resign())
             except ClusterError as error:
                 log.info("job %s could not be handed over: %s", self.job_id, error)
 
@@ -373,7 +293,7 @@ class JobMaster:
                 return
         except Fenced as fenced:
             lease = fenced.lease
-            epoch = 0 if self._scheduler is None else self._scheduler.epoch
+            epoch = 0 if self.state.scheduler is None else self.state.scheduler.epoch
             if epoch:
                 log.warning(
                     "job %s: this node was its master in epoch %d; %s has taken over with epoch "
@@ -408,12 +328,12 @@ class JobMaster:
         me = context.me.member
         journal = Journal(context.clock, birth, me, lambda: context.leases.lease_s)
         with self._lock:
-            self._name, self._journal = spec.name, journal
-            self._owner, self._title = spec.owner, spec.title
-            self._secrets = spec.functions.secrets
-            self._stages = stages = StageSequence(spec)
-            self._submitted_at_s = spec.submitted_at_s
+            self.state.name, self.state.journal = spec.name, journal
+            self.state.owner, self.state.title = spec.owner, spec.title
+            self.state.stages = stages = StageSequence(spec)
+            self.state.submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
+        self._ender = StageEnder(context, spec, stages, self._is_wanted)
         if not (yield from self._with_retries(partial(journal.claim, self._seen_epoch))):
             return False
         self._cancel = journal.state.cancel
@@ -445,10 +365,10 @@ class JobMaster:
             if written is None:
                 return False
             first = yield from collect_holdings(context, journal, written)
-        elapsed_s = max(0.0, self._elapsed_s(journal.epoch > 1) - stages.elapsed_s)
+        elapsed_s = max(0.0, self.state.elapsed_s(journal.epoch > 1) - stages.elapsed_s)
         scheduler = self._create_scheduler(spec, stage, elapsed_s)
         with self._lock:
-            self._scheduler = scheduler
+            self.state.scheduler = scheduler
         self._orders = Orders(
             context.orders, me.address, spec, journal.epoch, context.limits.timeout_s, self.put
         )
@@ -459,12 +379,12 @@ class JobMaster:
         return self.ended_s is None
 
     def _create_scheduler(self, spec: JobSpec, stage: StageTasks, elapsed_s: float) -> JobScheduler:
-        context, previous = self._context, self._scheduler
-        assert self._journal is not None
+        context, previous = self._context, self.state.scheduler
+        assert self.state.journal is not None
         return context.scheduler(
             spec,
             limits=context.limits,
-            epoch=self._journal.epoch,
+            epoch=self.state.journal.epoch,
             now_s=context.clock.now_s(),
             elapsed_s=elapsed_s,
             near=context.me.member if context.has_free_slot() else None,
@@ -474,56 +394,54 @@ class JobMaster:
 
     def _start_stage(self, first: Event) -> None:
         """Hand a new scheduler its first event."""
-        self._delete_obsolete_data()
+        assert self._ender is not None
+        self._ender.delete_obsolete_data()
         self._handle(first)
         if self._cancel:  # give out no task of a job that will be cancelled
             self._handle(Cancel(self._cancel))
 
-    def _finish_stage(self, end: StageEnd) -> None:
+    def _finish_stage(self, ender: StageEnder, end: StageEnd) -> None:
         """Go on after the end of a stage was written: at once, or when the cache has the stage."""
-        assert self._stages is not None
-        if (described := self._stages.to_store(end)) is None:
+
+        def store(stage: EndedStage) -> Steps[None]:
+            ender.store(stage)
+            yield from self._put_and_work(_StageStored(end))
+
+        if (stage := ender.to_store(end)) is None:
             self._advance_stage(end)
-            return
-        stage = EndedStage(self.job_id, self._name, *described, end, self._is_wanted, self._secrets)
-        self._context.driver.start(ThreadGroup.STORERS, self._store_stage(stage))
+        else:
+            self._context.driver.start(ThreadGroup.STORERS, store(stage))
 
     def _is_wanted(self) -> bool:
         return not (self._cancel or self._closing.is_set() or self._stopped.is_set())
 
-    def _store_stage(self, stage: EndedStage) -> Steps[None]:
-        try:
-            self._context.store_stage(stage)
-        except Exception:  # a defect in this library, which must cost only the reuse
-            log.exception("job %s: stage %d cannot be cached", self.job_id, stage.cached.number)
-        yield from self._put_and_work(_StageStored(stage.end))
-
     def _advance_stage(self, end: StageEnd) -> None:
         """Go on to the next stage, after the end of the current one was written."""
-        stages, journal = self._stages, self._journal
+        stages, journal = self.state.stages, self.state.journal
         assert stages is not None
         assert journal is not None
+        assert self._ender is not None
         with self._lock:
             stages.advance(end, journal.state.stages[-1])
             spec, stage = stages.begin()
             journal.begin_stage(stage.number)
-            self._scheduler, self._stage_end = self._create_scheduler(spec, stage, 0.0), None
+            self.state.scheduler = self._create_scheduler(spec, stage, 0.0)
+            self._ender.stage_end = None
         self._start_stage(NodesKnown(self._context.nodes()))
-
-    def _delete_obsolete_data(self) -> None:
-        if self._stages is not None and (
-            message := self._stages.obsolete_data(has_ended=self._ending is not None)
-        ):
-            self._context.broadcast(message)
 
     def _fail(self, problem: str) -> Steps[None]:
         """End the job for a reason that the scheduler does not know."""
         failure = Failure("JobLostError", f"job {self.job_id}: {problem}")
         with self._lock:
-            journal = self._journal
-            progress = msgspec.structs.replace(self._progress(), phase="failed")
+            journal = self.state.journal
+            progress = msgspec.structs.replace(self.state.progress(), phase="failed")
             ending = JobEnd(
-                progress, (), failure, name=self._name, owner=self._owner, title=self._title
+                progress,
+                (),
+                failure,
+                name=self.state.name,
+                owner=self.state.owner,
+                title=self.state.title,
             )
         if journal is None or not journal.epoch:
             return
@@ -533,17 +451,18 @@ class JobMaster:
             log.warning("job %s: its failure could not be written: %s", self.job_id, error)
             return
         with self._lock:
-            self._ending = ending
+            self.state.ending = ending
         self._end()
 
     def _end(self) -> None:
         self.ended_s = self._context.clock.now_s()
         self._context.changes.note(self.job_id)
-        self._delete_obsolete_data()
+        assert self._ender is not None
+        self._ender.delete_obsolete_data(has_ended=True)
         past = self._add_to_history()
         with self._lock:
             self._end_notice = EndJob(self.job_id, blocks=False, past=past)
-            waits = self._ending is not None and self._ending.has_results_inline
+            waits = self.state.ending is not None and self.state.ending.has_results_inline
         if not waits or self._closing.is_set():
             self.announce_end()
 
@@ -565,7 +484,7 @@ class JobMaster:
 
     def _add_to_history(self) -> bytes:
         """Add the job to the history, as its record describes it to all nodes."""
-        journal = self._journal
+        journal = self.state.journal
         if journal is None or journal.state.ending is None:
             return b""
         self._context.ended(journal.state.ending.progress.phase)
@@ -584,19 +503,19 @@ class JobMaster:
                 yield from self._wait_for_record(error)
             else:
                 with self._lock:
-                    self._is_waiting, self._waiting_for = False, ()
+                    self._is_waiting, self.state.waiting_for = False, ()
                 return result
             yield Sleep(RETRY_S, self._closing)
         return None
 
     def _wait_for_record(self, error: ClusterError) -> Steps[None]:
         """Note which nodes are silent. Only the first of several failures is logged."""
-        assert self._journal is not None
+        assert self.state.journal is not None
         if not self._is_waiting:
             log.info("job %s waits for its record: %s", self.job_id, error)
-        silent = yield from self._journal.find_silent_members()
+        silent = yield from self.state.journal.find_silent_members()
         with self._lock:
-            self._is_waiting, self._waiting_for = True, silent
+            self._is_waiting, self.state.waiting_for = True, silent
 
     def _dispatch(self, event: _Mail, is_last: bool) -> bool:
         """Handle an event from the mailbox. Returns whether the job goes on.
@@ -627,23 +546,24 @@ class JobMaster:
     def _ask_new_nodes(self, event: NodesKnown | Tick) -> None:
         """Ask nodes that have joined for map outputs from before a restart."""
         assert self._search is not None
-        assert self._journal is not None
+        assert self.state.journal is not None
         if isinstance(event, NodesKnown):
             self._search.note_nodes(event)
-        if (steps := self._search.next_round(self._journal.stage)) is not None:
+        if (steps := self._search.next_round(self.state.journal.stage)) is not None:
             self._context.run(ThreadGroup.SENDERS, steps)
 
     def _handle(self, event: Event) -> None:
         with self._lock:
-            scheduler, journal = self._scheduler, self._journal
+            scheduler, journal = self.state.scheduler, self.state.journal
             assert scheduler is not None
+            assert self._ender is not None
             assert journal is not None
             if isinstance(event, AttemptTaken) and not journal.expects_work:
                 journal.expect_tasks(len(scheduler.spec.splits), scheduler.spec.partitions)
             effects = scheduler.handle(event, self._context.clock.now_s())
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
-                    self._ending = self._job_end
+                    self.state.ending = self._ender.job_end
         if log.isEnabledFor(logging.DEBUG):
             decisions = "; ".join(map(_describe, effects)) or "nothing"
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
@@ -651,12 +571,14 @@ class JobMaster:
             self._execute(effect)
 
     def _execute(self, effect: SchedulerEffect) -> None:
+        scheduler, ender = self.state.scheduler, self._ender
         assert self._orders is not None
+        assert scheduler is not None
+        assert ender is not None
         if isinstance(effect, Start):
-            assert self._scheduler is not None
-            if self._scheduler.calls is not None and self._may_be_superseded:
+            if scheduler.calls is not None and self._may_be_superseded:
                 effect = without_lease(effect)
-            self._orders.start(effect, self._scheduler.ledger.stage)
+            self._orders.start(effect, scheduler.ledger.stage)
         elif isinstance(effect, Stop):
             self._orders.stop(effect)
         elif isinstance(effect, Withdraw):
@@ -666,10 +588,10 @@ class JobMaster:
                 self._orders.allow(effect)
         elif isinstance(effect, Commit):
             with self._lock:
-                self._pending_batch = self._decide_end(effect)
+                self._pending_batch = ender.decide(effect, scheduler.ledger)
             self._schedule_write()
-        elif self._stage_end is not None:
-            self._finish_stage(self._stage_end)
+        elif ender.stage_end is not None:
+            self._finish_stage(ender, ender.stage_end)
         else:
             self._end()
 
@@ -680,16 +602,6 @@ class JobMaster:
             math.isfinite(self._context.limits.allowance_lease_s) and self.current_epoch == CUT_OFF
         )
 
-    def _decide_end(self, batch: Commit) -> Commit:
-        """Return the batch to write: the end of a scheduler is that of a stage, or of the job."""
-        if batch.ending is None:
-            return batch
-        assert self._stages is not None
-        assert self._scheduler is not None
-        self._stage_end = self._stages.stage_end(batch.ending, self._scheduler.ledger)
-        self._job_end = None if self._stage_end else self._stages.job_end(batch.ending)
-        return msgspec.structs.replace(batch, ending=self._job_end, stage_end=self._stage_end)
-
     def _schedule_write(self) -> None:
         """Renew the lease if that is due; otherwise write the waiting batch.
 
@@ -697,7 +609,7 @@ class JobMaster:
         job's record also reads what other nodes have left there, such as a cancellation.
         """
         with self._lock:
-            journal = self._journal
+            journal = self.state.journal
             assert journal is not None
             renew_s = journal.lease_s / RENEWALS_PER_LEASE
             due = self._context.clock.now_s() - journal.renewed_s >= renew_s
@@ -730,7 +642,7 @@ class JobMaster:
             return
         with self._lock:
             self._writing = False
-            self._is_waiting, self._waiting_for = False, ()
+            self._is_waiting, self.state.waiting_for = False, ()
             if batch is not None:
                 self._pending_batch = None
             waiting = self._pending_batch is not None

@@ -165,7 +165,7 @@ class MasterRegistry:
         with self._lock:
             jobs = list(self._jobs.values())
         oldest = len(jobs) - COUNTING_JOBS_MAX
-        return tuple(job.line(counters=at >= oldest) for at, job in enumerate(jobs))
+        return tuple(job.state.line(counters=at >= oldest) for at, job in enumerate(jobs))
 
     def _job(self, job_id: str) -> JobMaster | None:
         with self._lock:

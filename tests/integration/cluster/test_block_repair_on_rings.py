@@ -86,7 +86,8 @@ class Ring:
         """Whether everybody knows everybody, and nobody else."""
         everybody = {node.address for node in self.nodes}
         return all(
-            {member.address for member in node._ring.view()[1]} == everybody - {node.address}
+            {member.address for member in node._parts.ring.service.view()[1]}
+            == everybody - {node.address}
             for node in self.nodes
         )
 
@@ -102,10 +103,10 @@ class Ring:
         return sorted(self.nodes, key=lambda node: distance(place, node.address.identifier))[:5]
 
     def holders(self, ref: BlockRef) -> list[Node]:
-        return [node for node in self.nodes if ref in node._store.refs()]
+        return [node for node in self.nodes if ref in node._parts.local.store.refs()]
 
     def healthy(self, refs: list[BlockRef]) -> bool:
-        stored = {node: set(node._store.refs()) for node in self.nodes}
+        stored = {node: set(node._parts.local.store.refs()) for node in self.nodes}
         return all(
             {node for node, those in stored.items() if ref in those} == set(self.group(ref))
             for ref in refs
@@ -170,7 +171,7 @@ def test_four_of_five_copies_may_die_one_after_another(ring_with):
     for victim in ring.group(refs[0])[:4]:
         ring.access.members()
         before = ring.moved_bytes() - victim.repair.bytes_moved
-        lost = sum(ref.size_bytes for ref in refs if ref in victim._store.refs())
+        lost = sum(ref.size_bytes for ref in refs if ref in victim._parts.local.store.refs())
         ring.crash(victim)
         ring.await_health(refs)
         ring.await_that(lambda: ring.moved_bytes() - before >= lost, "all is counted")  # noqa: B023
@@ -195,7 +196,7 @@ def test_joiners_get_what_they_own_and_reads_go_on_meanwhile(ring_with):
     joiners = [ring.start() for _ in range(6)]
     assert read_all(ring, refs)
     ring.await_health(refs)
-    assert any(node._store.refs() for node in joiners)
+    assert any(node._parts.local.store.refs() for node in joiners)
     assert read_all(ring, refs)
 
 
@@ -243,7 +244,7 @@ def test_blocks_of_an_ended_job_do_not_come_back(ring_with):
     for node in ring.nodes:
         if node is not deaf:
             ring.access.peers.request(node.address, EndJob("job", blocks=True), Done)
-    assert deaf._store.refs()
+    assert deaf._parts.local.store.refs()
     ring.start()
     ring.await_that(lambda: not any(map(ring.holders, refs)), "the job's blocks are gone")
     ring.await_health([kept])
@@ -255,7 +256,7 @@ def test_a_damaged_file_is_set_aside_and_replaced(ring_with, tmp_path, caplog):
     ring = ring_with(3, tmp_path)
     refs = ring.put(5)
     victim = ring.group(refs[2])[0]
-    path = victim._store.path_of(refs[2].name)
+    path = victim._parts.local.store.path_of(refs[2].name)
     good = path.read_bytes()
     path.write_bytes(b"X" + good[1:])
     with caplog.at_level(logging.ERROR):
@@ -271,7 +272,7 @@ def test_a_restarted_node_has_its_blocks_and_mends_those_that_suffered(ring_with
     ring = ring_with(4, tmp_path)
     refs = ring.put(8)
     victim = ring.nodes[2]
-    paths = [victim._store.path_of(ref.name) for ref in refs]
+    paths = [victim._parts.local.store.path_of(ref.name) for ref in refs]
     contents = [path.read_bytes() for path in paths]
     ring.crash(victim)
     paths[0].write_bytes(contents[0][:-1])

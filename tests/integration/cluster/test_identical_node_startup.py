@@ -136,7 +136,11 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
     def are_one_ring() -> bool:
         pause = threading.Event()
         for _ in range(500):
-            known = [node._services.ring._member._whole_ring for node in nodes if node._services]
+            known = [
+                node._parts.repair.services.ring._member._whole_ring
+                for node in nodes
+                if node._parts.repair.services
+            ]
             if known == [(node.peers.member,) for node in reversed(nodes)]:
                 return True
             pause.wait(0.01)
@@ -147,8 +151,8 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
         start(2, nodes[0].address)
         assert are_one_ring()
         for node in nodes:
-            assert node._services is not None
-            node._count_nodes(node._services)
+            assert node._parts.repair.services is not None
+            node._count_nodes(node._parts.repair.services)
         nodes.pop(0).close()
         start(1)  # by the command that has begun the ring
         assert are_one_ring()
@@ -157,7 +161,7 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
         assert are_one_ring()
         nodes.pop(0).close()
         start(1, cluster_id="another")
-        assert nodes[1]._ring.view()[1] == (nodes[1].peers.member,)
+        assert nodes[1]._parts.ring.service.view()[1] == (nodes[1].peers.member,)
     finally:
         for node in nodes:
             node.close()

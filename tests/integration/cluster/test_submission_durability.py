@@ -112,7 +112,9 @@ def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
 
 def test_nodes_forget_the_places_of_a_jobs_records_with_the_job(ring: MemoryRing) -> None:
     def all_know_all() -> bool:
-        return all(len(node._masters._context.nodes()) == len(ring.nodes) for node in ring.nodes)
+        return all(
+            len(node._parts.masters._context.nodes()) == len(ring.nodes) for node in ring.nodes
+        )
 
     await_that(all_know_all, "nodes that would tell all of a job's end")
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)

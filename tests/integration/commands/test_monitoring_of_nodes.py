@@ -66,7 +66,7 @@ def test_a_node_whose_lock_is_held_does_not_answer_itself(monkeypatch: pytest.Mo
         (node,) = ring.nodes
         assert node.vitals().problems == ()
         monkeypatch.setattr(node_module, "ITSELF_S_MAX", 0.2)
-        with node._ring._lock, pytest.raises(Unreachable):
+        with node._parts.ring.service._lock, pytest.raises(Unreachable):
             node.vitals()
     finally:
         ring.close()
