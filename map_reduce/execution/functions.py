@@ -23,6 +23,7 @@ from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
+from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.util.environment import known_secrets, receive_secrets
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class LoadedFunctions(NamedTuple):
 def load_functions(
     pickled: bytes | BinaryIO, memory_mb_max: int = 0, own_buffers: Sequence[memoryview] = ()
 ) -> LoadedFunctions:
-    """Unpickle (map, reduce, combine or None, sorts, sort_values, save_as).
+    """Unpickle a job's :class:`JobFunctions`.
 
     Args:
         memory_mb_max: the memory limit of this process in MiB, for messages; 0: no limit.
@@ -97,13 +98,13 @@ def load_functions(
             "the functions of the job, the modules that they import and the objects that they use "
             f"do not fit in memory: {memory_advice(memory_mb_max)}"
         ) from None
-    if not isinstance(loaded, tuple) or len(loaded) not in (3, 4, 5, 6):
+    if not isinstance(loaded, tuple) or not 3 <= len(loaded) <= len(JobFunctions._fields):
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")
     if PROCESS.generator_notes:
         from map_reduce.execution import draws
 
         draws.watch_unseeded_job(loaded, PROCESS.generator_notes)
-    return assemble_functions(*loaded)
+    return assemble_functions(JobFunctions(*loaded))
 
 
 def open_functions(path: Path | None) -> Path | memoryview | None:
@@ -145,30 +146,22 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
         return load_functions(file, order.rules.memory_mb_max)
 
 
-def assemble_functions(
-    map: Any,
-    reduce: Any,
-    combine: Any,
-    sorts: bool = False,
-    sort_values: Any = False,
-    save_as: Any = "",
-) -> LoadedFunctions:
+def assemble_functions(given: JobFunctions) -> LoadedFunctions:
     """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
-    functions = _add_combiner(map, reduce, combine, sorts, sort_values)
-    if save_as:
-        return functions._replace(reduce=FormattingReduce(functions.reduce, save_as))
+    functions = _add_combiner(given)
+    if given.save_as:
+        return functions._replace(reduce=FormattingReduce(functions.reduce, given.save_as))
     return functions
 
 
-def _add_combiner(
-    map: Any, reduce: Any, combine: Any, sorts: bool, sort_values: Any
-) -> LoadedFunctions:
+def _add_combiner(given: JobFunctions) -> LoadedFunctions:
+    map, reduce, combine, sorts = given.map, given.reduce, given.combine, given.sort
     is_builtin = isinstance(reduce, reducers.Reducer) and combine in (None, reduce)
     if is_builtin and reduce is reducers.count:
         return LoadedFunctions(CountingMap(map), reducers.sum, reducers.sum.combine, sorts)
-    if sort_values is not False:
-        sort_key = None if sort_values is True else sort_values
+    if given.sort_values is not False:
+        sort_key = None if given.sort_values is True else given.sort_values
         return LoadedFunctions(
             map, SortingReduce(reduce, sort_key), None if is_builtin else combine, sorts
         )

@@ -29,7 +29,7 @@ JOINED_BYTES_MAX = 64 << 10
 
 
 class Functions(msgspec.Struct, frozen=True, array_like=True):
-    """The cloudpickled (map, reduce, combine or None, …): inline if small, else a block."""
+    """The pickled ``JobFunctions``: inline if small, else a block."""
 
     inline: bytes
     ref: BlockRef | None

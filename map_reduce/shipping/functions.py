@@ -11,6 +11,7 @@ from typing import Any
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.job import Job
+from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.bundle import pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
 from map_reduce.shipping.unpicklable import advice_for_function, find_unpicklable, pickling_error
@@ -19,16 +20,14 @@ from map_reduce.shipping.unused_attributes import drop_unused_attributes
 FUNCTIONS_BYTES_MAX = 4 << 30
 """Largest size of the functions, which the script holds in memory while it submits them."""
 
-_ROLES = ("map", "reduce", "combine", "sort", "sort_values", "save_as")
-
 _NESTED = 0x10  # ``inspect.CO_NESTED``, without the import
 
 
 def pickle_functions(
     job: Job, *, private: bool = False, chained: bool = False, packages: set[str] | None = None
 ) -> bytes:
-    """Return the pickled tuple (map, reduce, combine or None, sort, sort_values, save_as), with
-    everything that the functions need of the user's modules.
+    """Return the job's pickled :class:`JobFunctions`, with all that they need of the user's
+    modules.
 
     Args:
         private: only this user's own workers on this machine see the pickle, so it can contain all
@@ -54,24 +53,24 @@ def pickle_functions(
 
 
 def pickle_functions_by_value(job: Job) -> bytes:
-    """Return the same tuple, for this process: each unpickling gives functions that share no global
-    with others."""
+    """Return the same, for this process: each unpickling gives functions that share no global with
+    others."""
     return _pickle_or_explain(job, pickle_by_value)
 
 
 def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
-    functions: tuple[Any, ...] = tuple(getattr(job, role) for role in _ROLES)
+    functions = functions_of(job)
     try:
-        return dumps(_mark_sums(*functions))
+        return dumps(tuple(mark_sums(functions)))
     except (MemoryError, FunctionError, MapReduceWarning):
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
         bare = drop_unused_attributes(functions, lambda value: pickling_error(value, dumps) is None)
         if bare is not None:
-            functions = bare
+            functions = JobFunctions(*bare)
             if pickling_error(bare, dumps) is None:
-                return dumps(_mark_sums(*bare))
-        for role, function in zip(_ROLES, functions, strict=True):
+                return dumps(tuple(mark_sums(functions)))
+        for role, function in functions._asdict().items():
             explanation = find_unpicklable(function, dumps)
             if explanation is not None:
                 advice = advice_for_function(explanation)
@@ -81,8 +80,15 @@ def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
         raise FunctionError(f"the functions cannot be pickled: {error}") from error
 
 
-def _mark_sums(map: Any, reduce: Any, combine: Any, *others: Any) -> tuple[Any, ...]:
-    return map, recognise_sum(reduce), recognise_sum(combine), *others
+def functions_of(job: Job) -> JobFunctions:
+    """Return what workers need of a job."""
+    return JobFunctions(*(getattr(job, role) for role in JobFunctions._fields))
+
+
+def mark_sums(functions: JobFunctions) -> JobFunctions:
+    """Return the functions, with :func:`recognise_sum` applied to reduce and combine."""
+    reduce, combine = recognise_sum(functions.reduce), recognise_sum(functions.combine)
+    return functions._replace(reduce=reduce, combine=combine)
 
 
 def recognise_sum(function: Any) -> Any:

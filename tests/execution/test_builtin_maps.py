@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, patch_everywhere, results_of
 from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import structs
 
 from map_reduce import maps, reducers
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map import builtin_maps
 from map_reduce.execution.map.builtin_maps import required_literal
 from map_reduce.execution.map.mapper import Mapper
@@ -85,7 +85,7 @@ def run(function: Any, reduce: Any, split: Split, partitions: int = 0, block: An
     with folder() as here:
         given = (
             work,
-            assemble_functions(function, reduce, None),
+            assemble(function, reduce, None),
             here / "out",
             LocalInput(split=block),
         )

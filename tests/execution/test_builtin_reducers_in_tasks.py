@@ -8,6 +8,7 @@ from decimal import Decimal
 from fractions import Fraction
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere, results_of, run_job
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -16,7 +17,6 @@ from map_reduce import reducers
 from map_reduce.execution.functions import (
     LoadedFunctions,
     adds_up,
-    assemble_functions,
     load_functions,
 )
 from map_reduce.messages import MapWork, Skipping, WholeWork
@@ -154,7 +154,7 @@ def test_combined_map_outputs_are_small():
         (reducers.top(3), 300),
         (reducers.last, 200),
     ]:
-        functions = assemble_functions(identity, reducer, None)
+        functions = assemble(identity, reducer, None)
         with folder() as here:
             outcome, _ = attempt(MapWork(items_split([pairs]), 1), functions, here / "out")
         assert sum(outcome.sizes) < bytes_max, reducer
@@ -163,11 +163,11 @@ def test_combined_map_outputs_are_small():
 @pytest.mark.parametrize("combine", [None, "the same"])
 def test_sums_and_counts_are_added_as_they_come(combine):
     for reducer in (reducers.sum, reducers.count):
-        functions = assemble_functions(identity, reducer, combine and reducer)
+        functions = assemble(identity, reducer, combine and reducer)
         assert adds_up(functions)
     assert adds_up(LoadedFunctions(identity, max, reducers.sum))
-    assert not adds_up(assemble_functions(identity, reducers.min, None))
-    assert assemble_functions(identity, reducers.sum, max).combine is max  # one's own goes before
+    assert not adds_up(assemble(identity, reducers.min, None))
+    assert assemble(identity, reducers.sum, max).combine is max  # one's own goes before
 
 
 def broken_pairs(kind):
@@ -179,7 +179,7 @@ def broken_pairs(kind):
 def test_counting_finds_the_same_faults_in_what_map_gives(kind):
     failures = []
     for reducer in (reducers.count, lambda key, values: len(values)):
-        functions = assemble_functions(broken_pairs(kind), reducer, None)
+        functions = assemble(broken_pairs(kind), reducer, None)
         with folder() as here:
             outcome, _ = attempt(MapWork(items_split(["x"]), 2), functions, here / "out")
         failures.append((outcome.failure.kind, outcome.failure.message))
@@ -188,7 +188,7 @@ def test_counting_finds_the_same_faults_in_what_map_gives(kind):
 
 def test_counting_takes_pairs_that_are_lists_and_values_that_do_not_pickle():
     pairs = [["a", 1], ("a", lambda: 0), ("b", None)]
-    functions = assemble_functions(lambda index, item: list(pairs), reducers.count, None)
+    functions = assemble(lambda index, item: list(pairs), reducers.count, None)
     with folder() as here:
         outcome, path = attempt(WholeWork(items_split([0])), functions, here / "out")
         assert dict(results_of(outcome, path)) == {"a": 2, "b": 1}
@@ -216,13 +216,13 @@ def test_counting_takes_pairs_that_are_lists_and_values_that_do_not_pickle():
 def test_a_wrong_value_is_named_with_its_key_by_reduce_wherever_the_cut_is(reducer, values, said):
     for splits in ([values], [[value] for value in values]):
         items = [items_split([[("k", value) for value in split]]) for split in splits]
-        functions = assemble_functions(identity, reducer, None)
+        functions = assemble(identity, reducer, None)
         with pytest.raises(AssertionError, match=rf"(?s)ReduceError.*TypeError: .*{said}"):
             run_job(functions, items, 1)
 
 
 def test_a_key_with_a_wrong_value_can_be_left_out():
-    functions = assemble_functions(identity, reducers.mean, None)
+    functions = assemble(identity, reducers.mean, None)
     pairs = [("a", 1), ("b", 2), ("a", None), ("b", 4), ("a", 3)]
     with folder() as here:
         work = WholeWork(items_split([pairs]))

@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import pairwise
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +18,7 @@ from map_reduce.client.cache.feeds import choose_ranges
 from map_reduce.execution import batches
 from map_reduce.execution.cache import attempt as cached_attempt
 from map_reduce.execution.cache import outputs
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import task as map_task
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages import (
@@ -160,7 +161,7 @@ def test_ready_made_counts_of_a_packed_file_are_stored_in_pieces(tmp_path, monke
     size, modified_ns = path.stat().st_size, path.stat().st_mtime_ns
     cache = Runs(tmp_path, FileText(str(path), 0, size, 0, size, modified_ns, TextFormat()))
     monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
-    functions, expected = assemble_functions(maps.words, reducers.sum, None), Counter(text.split())
+    functions, expected = assemble(maps.words, reducers.sum, None), Counter(text.split())
     assert cache.run(functions) == expected
     assert cache.outputs[0].counts.records_in == 101
     combining = Combining(tuple({OutputName.parse(name).combiner for name in cache.entries}))
@@ -217,5 +218,5 @@ def test_an_entry_depends_on_its_place_only_if_origins_were_asked_for(tmp_path, 
 def test_values_that_were_kept_can_be_counted_later(tmp_path):
     cache = Runs(tmp_path, items_split(["a", "b", "a"]))
     cache.run(LoadedFunctions(lambda index, word: [(word, "text")], as_list, None))
-    counting = assemble_functions(lambda index, word: 1 / 0, reducers.count, None)
+    counting = assemble(lambda index, word: 1 / 0, reducers.count, None)
     assert cache.run(counting) == {"a": 2, "b": 1}

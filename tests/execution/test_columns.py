@@ -9,13 +9,13 @@ import json
 from decimal import Decimal
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, patch_everywhere, results_of
 from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import maps, reducers
 from map_reduce.execution.batches import read_batches
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.messages import (
@@ -157,7 +157,7 @@ def run(function, reduce, split, skips=False, spills=False, sorts=False, block=N
     with folder() as here:
         outcome, path = attempt(
             WholeWork(split),
-            assemble_functions(function, reduce, None, sorts),
+            assemble(function, reduce, None, sorts),
             here / "out",
             LocalInput(split=block),
             skipping=Skipping() if skips else None,
@@ -319,7 +319,7 @@ def test_a_bad_row_among_plain_ones_is_named_or_skipped(mapped, tmp_path):
 
 def test_a_part_of_a_split_has_only_its_rows(mapped, tmp_path):
     (tmp_path / "a").write_text("".join(f"k {number}\n" for number in range(1000)))
-    functions = assemble_functions(maps.fields(1, number=2), reducers.sum, None)
+    functions = assemble(maps.fields(1, number=2), reducers.sum, None)
     work = MapWork(split_of(tmp_path / "a", Rows()), 1, first=100, last=300)
     outcome, path = attempt(work, functions, tmp_path / "out")
     assert (outcome.counts.records_in, mapped) == (200, [])

@@ -18,10 +18,10 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 
 from map_reduce import reducers
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map.collectors import deferred
 from map_reduce.execution.reduce import external_sort, overflow
 from map_reduce.execution.shuffle import disk_list, spill, tables, value_file
@@ -333,7 +333,7 @@ class Refused(Exception):
 def run_tasks(job, records, draw, again=False):
     def run(work, path, local=None):
         map_ = new_map(job.style, KEYS[job.keys], VALUES[job.values])
-        functions = assemble_functions(map_, job.reduce, job.combine, job.sorts, job.sort_values)
+        functions = assemble(map_, job.reduce, job.combine, job.sorts, job.sort_values)
         skipping = Skipping(-1, ()) if job.skips else None
         gauge = RandomGauge(draw)
         ended = attempt(work, functions, path, local, None, job.skips, skipping, gauge)

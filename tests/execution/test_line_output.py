@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.reduce import output_writer
 from map_reduce.messages import Failed, WholeWork
@@ -44,9 +44,7 @@ def few(request, loops: None):
 
 def saved(reduce, keys, careful=False, sorts=True):
     """What a task gives that saves results as lines. A careful one goes key by key."""
-    functions = assemble_functions(
-        lambda index, key: [(key, index)], reduce, None, sorts, False, "lines"
-    )
+    functions = assemble(lambda index, key: [(key, index)], reduce, None, sorts, False, "lines")
     with folder() as here:
         tracker = ProgressTracker((lambda *noted: None) if careful else None)
         work = WholeWork(items_split(list(keys)))

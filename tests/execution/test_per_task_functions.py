@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, results_of, run_job
 
 from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.errors import MapError, ReduceError
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, Skipping, WholeWork
 
@@ -49,7 +49,7 @@ SUMS = [("a", 2), ("b", 3), ("c", 1)]
 
 @pytest.mark.parametrize("sorts", [False, True])
 def test_ends_count_once_for_each_task(sorts):
-    functions = assemble_functions(CountInMemory(), SumsAndTotal(), None, sorts)
+    functions = assemble(CountInMemory(), SumsAndTotal(), None, sorts)
     (results,) = run_job(functions, SPLITS, partitions=2, per_task=2)
     assert results[-1] == ("total", 6)
     assert sorted(results[:-1]) == SUMS
@@ -60,7 +60,7 @@ def test_ends_count_once_for_each_task(sorts):
 
 
 def test_a_combiner_gets_what_comes_at_the_end(tmp_path):
-    functions = assemble_functions(
+    functions = assemble(
         CountInMemory(), lambda key, values: values, lambda key, values: sum(values)
     )
     results = results_of(*attempt(WholeWork(items_split(TEXTS)), functions, tmp_path / "out"))
@@ -68,20 +68,20 @@ def test_a_combiner_gets_what_comes_at_the_end(tmp_path):
 
 
 def test_bad_records_are_left_out_of_the_end(tmp_path):
-    functions = assemble_functions(CountInMemory(), SumsAndTotal(), None)
+    functions = assemble(CountInMemory(), SumsAndTotal(), None)
     work = WholeWork(items_split([*TEXTS, "bad", "c"]))
     results = results_of(*attempt(work, functions, tmp_path / "out", skipping=Skipping(left=1)))
     assert sorted(results) == [("a", 2), ("b", 3), ("c", 2), ("total", 7)]
 
 
 def test_files_have_the_results_of_the_end_as_text(tmp_path):
-    functions = assemble_functions(CountInMemory(), SumsAndTotal(), None, True, False, "text")
+    functions = assemble(CountInMemory(), SumsAndTotal(), None, True, False, "text")
     outcome, _ = attempt(WholeWork(items_split(TEXTS)), functions, tmp_path / "out")
     assert outcome.part.inline == b"a\t2\nb\t3\nc\t1\ntotal\t6\n"
 
 
 def test_a_sample_has_what_comes_at_the_end():
-    functions = assemble_functions(CountInMemory(), SumsAndTotal(), None, True)
+    functions = assemble(CountInMemory(), SumsAndTotal(), None, True)
     with folder() as here:
         outcome, _ = attempt(SampleWork(tuple(SPLITS), 3), functions, here / "out")
     assert isinstance(outcome, Sampled)
@@ -100,8 +100,8 @@ class EndsBadly(PerTask):
 @pytest.mark.parametrize(
     ("functions", "kind"),
     [
-        (assemble_functions(EndsBadly(), SumsAndTotal(), None), MapError),
-        (assemble_functions(CountInMemory(), EndsBadly(), None), ReduceError),
+        (assemble(EndsBadly(), SumsAndTotal(), None), MapError),
+        (assemble(CountInMemory(), EndsBadly(), None), ReduceError),
     ],
 )
 def test_an_error_at_the_end_of_a_task_is_reported(functions, kind, tmp_path):
@@ -112,6 +112,6 @@ def test_an_error_at_the_end_of_a_task_is_reported(functions, kind, tmp_path):
 
 
 def test_a_map_task_without_records_ends_as_well(tmp_path):
-    functions = assemble_functions(EndsBadly(), SumsAndTotal(), None)
+    functions = assemble(EndsBadly(), SumsAndTotal(), None)
     outcome, _ = attempt(MapWork(items_split([]), 1), functions, tmp_path / "out")
     assert isinstance(outcome, Failed)

@@ -7,13 +7,14 @@ import pickle
 import threading
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, results_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.errors import ReduceError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.reduce import output_writer
 from map_reduce.execution.reduce.output_writer import (
     INLINE_BYTES_MAX,
@@ -111,9 +112,7 @@ def test_an_attempt_with_many_results_writes_them_to_a_file():
 @pytest.mark.parametrize("save_as", ["", "text"])
 @pytest.mark.parametrize("digests", [True, False])
 def test_results_have_a_digest_only_if_it_is_checked(tmp_path, digests, save_as):
-    functions = assemble_functions(
-        lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as
-    )
+    functions = assemble(lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as)
     work = WholeWork(items_split([str(number) * 9_000 for number in range(10)]))
     outcome, path = attempt(work, functions, tmp_path / "out", LocalInput(digests=digests))
     assert outcome.part.ref.digest == (digest_of(path.read_bytes()) if digests else UNCHECKED)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere, results_of, run_job
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
-from map_reduce.execution.functions import adds_up, assemble_functions
+from map_reduce.execution.functions import adds_up
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.shuffle.ranges import RangePartitioner
@@ -92,7 +93,7 @@ def sequential(splits, reduce):
 
 
 def in_job(splits, reduce, bounds, per_task=1):
-    functions = assemble_functions(identity, reduce, None, sorts=True)
+    functions = assemble(identity, reduce, None, sort=True)
     pickled = dump_lists(bounds)
     pieces = [items_split(split) for split in splits]
     parts = run_job(functions, pieces, len(bounds) + 1, per_task, bounds=pickled)
@@ -128,7 +129,7 @@ def test_keys_without_an_order_between_them_stay_as_they_came(cards, suits, per_
 
 
 def test_one_task_sorts_as_well():
-    functions = assemble_functions(identity, reducers.collect, None, sorts=True)
+    functions = assemble(identity, reducers.collect, None, sort=True)
     with folder() as here:
         work = WholeWork(items_split([[("b", 1), ("a", 2), ("b", 3)]]))
         outcome, path = attempt(work, functions, here / "out")
@@ -143,7 +144,7 @@ def test_a_range_begins_with_its_bound():
 
 @pytest.mark.parametrize("work", [MapWork, SampleWork, WholeWork])
 def test_keys_that_have_no_order_are_named(work):
-    functions = assemble_functions(identity, reducers.collect, None, sorts=True)
+    functions = assemble(identity, reducers.collect, None, sort=True)
     split = items_split([[("a", 1)], [(2, 2)]])
     with folder() as here:
         order = WholeWork(split) if work is WholeWork else work(split, 2)
@@ -161,7 +162,7 @@ def test_keys_that_have_no_order_are_named(work):
 
 def test_keys_of_two_map_tasks_that_have_no_order_are_named():
     splits = [items_split([[(key, 1)]]) for key in (("x", "a"), ("x", 2))]
-    functions = assemble_functions(identity, reducers.collect, None, sorts=True)
+    functions = assemble(identity, reducers.collect, None, sort=True)
     with pytest.raises(AssertionError) as caught:
         run_job(functions, splits, 1)
     said = str(caught.value)
@@ -171,7 +172,7 @@ def test_keys_of_two_map_tasks_that_have_no_order_are_named():
 
 
 def sampled(records, map=identity, ranges=4, reduce=max):
-    functions = assemble_functions(map, reduce, None, sorts=True)
+    functions = assemble(map, reduce, None, sort=True)
     with folder() as here:
         outcome, _ = attempt(SampleWork((items_split(records),), ranges), functions, here / "out")
     assert isinstance(outcome, Sampled), outcome
@@ -262,7 +263,7 @@ def test_values_are_sorted_for_reduce_and_equals_stay_as_they_came(data):
     by = data.draw(st.sampled_from(BY))
     reduce = data.draw(st.sampled_from([lambda k, vs: list(vs), reducers.collect, reducers.first]))
     sorts = data.draw(st.booleans())
-    functions = assemble_functions(identity, reduce, None, sorts, by)
+    functions = assemble(identity, reduce, None, sorts, by)
     parts = run_job(functions, [items_split(split) for split in splits], 1)
     groups = {}
     for key, value in (pair for split in splits for pairs in split for pair in pairs):
@@ -274,7 +275,7 @@ def test_values_are_sorted_for_reduce_and_equals_stay_as_they_came(data):
 
 
 def test_values_that_have_no_order_are_named_with_their_key():
-    functions = assemble_functions(identity, reducers.collect, None, False, True)
+    functions = assemble(identity, reducers.collect, None, False, True)
     with pytest.raises(AssertionError) as caught:
         run_job(functions, [items_split([[("k", 1), ("k", "x"), ("j", 2)]])], 1)
     for part in ("ReduceError", "sort_values", "cannot be compared", "they are str and int",
@@ -283,10 +284,10 @@ def test_values_that_have_no_order_are_named_with_their_key():
 
 
 def test_with_sort_values_only_counting_combines():
-    assert adds_up(assemble_functions(identity, reducers.count, None, False, True))
-    assert assemble_functions(identity, reducers.min, None, False, True).combine is None
-    assert assemble_functions(identity, reducers.min, max, False, True).combine is max
-    assert assemble_functions(identity, min, max, False, False).combine is max
+    assert adds_up(assemble(identity, reducers.count, None, False, True))
+    assert assemble(identity, reducers.min, None, False, True).combine is None
+    assert assemble(identity, reducers.min, max, False, True).combine is max
+    assert assemble(identity, min, max, False, False).combine is max
 
 
 def test_invalid_sort_options_are_refused():

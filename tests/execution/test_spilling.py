@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_sequential_equivalence import check, inputs, jobs, last, sequential
 
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import mapper
 from map_reduce.execution.reduce import external_sort
 from map_reduce.execution.reduce.wrappers import key_position
@@ -517,7 +518,7 @@ def test_the_values_of_one_key_are_in_segments_as_large_as_any(monkeypatch):
 def test_sorted_results_stay_sorted_if_memory_is_short(
     splits: list[Any], bounds: list[int], every: int
 ) -> None:
-    functions = assemble_functions(lists, lambda key, values: list(values), None, sorts=True)
+    functions = assemble(lists, lambda key, values: list(values), None, sort=True)
     pickled = dump_lists(sorted(bounds))
     got = run(functions, splits, len(bounds) + 1, Tight(every), bounds=pickled)
     groups: dict[int, list[int]] = {}
@@ -531,7 +532,7 @@ def test_sorted_results_stay_sorted_if_memory_is_short(
 def test_keys_in_order_with_values_on_disk_among_them() -> None:
     """The largest share is in the middle, and goes to disk first; the others follow as ranges."""
     pairs = [(key, n) for n in range(40) for key in (5, 5, 5, n % 10)]
-    functions = assemble_functions(lists, lambda key, values: list(values), None, sorts=True)
+    functions = assemble(lists, lambda key, values: list(values), None, sort=True)
     gauge = Tight(2)
     got = run(functions, [[pairs[:80]], [pairs[80:]]], 1, gauge)
     assert gauge.reliefs > 5

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from assembled import assemble
 from execution_runs import (
     attempt_in_child,
     folder,
@@ -18,7 +19,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.messages import MapOutput, MapWork
 from map_reduce.pickling import dumps
 from map_reduce.util.native import compiled
@@ -71,7 +71,7 @@ splits_drawn = st.lists(st.lists(st.lists(pairs, max_size=25), max_size=4), min_
 def test_results_are_the_same_in_the_same_order(
     is_large, splits, partitions, map_, reduce, combines, per_task
 ):
-    functions = assemble_functions(map_, reduce, total if combines and reduce is total else None)
+    functions = assemble(map_, reduce, total if combines and reduce is total else None)
     given_ = functions, [items_split(split) for split in splits], partitions, per_task
     with pytest.MonkeyPatch.context() as patch:
         if is_large:

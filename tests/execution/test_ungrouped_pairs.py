@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,7 +17,6 @@ from msgspec.structs import replace
 from test_spilling import Tight, as_lists, lazily, lists, yields
 
 from map_reduce import counter
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map import mapper
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.task import MapPhase
@@ -176,7 +176,7 @@ def test_results_equal_those_of_the_general_collector(data):
     every = data.draw(st.sampled_from([0, 0, 1, 2, 5]))
     reduce = data.draw(st.sampled_from([kept if every else changed, fails_at_threes]))
     gauge = partial(Tight, every) if every else UnboundedGauge
-    given = splits, assemble_functions(map_, reduce, None, True), bounds, gauge
+    given = splits, assemble(map_, reduce, None, True), bounds, gauge
     per_task = data.draw(st.integers(1, 2))
     with ordinary():
         expected = run(*given, per_task)
@@ -191,9 +191,7 @@ def test_results_are_the_same_with_hash_partitions(data):
     map_ = data.draw(st.sampled_from(MAPS))
     if data.draw(st.integers(0, 3)) == 0:
         map_ = failing_at(7, map_)
-    functions = assemble_functions(
-        map_, data.draw(st.sampled_from([changed, fails_at_threes])), None
-    )
+    functions = assemble(map_, data.draw(st.sampled_from([changed, fails_at_threes])), None)
     partitions = data.draw(st.integers(1, 3))
     given = splits, functions, [0] * (partitions - 1), UnboundedGauge, 1
     with ordinary():
@@ -202,7 +200,7 @@ def test_results_are_the_same_with_hash_partitions(data):
 
 
 def test_an_error_after_pairs_that_are_lists_is_reported():
-    given = [[[("", 0)], [("", 7)]]], assemble_functions(failing_at(7, as_lists), kept, None), []
+    given = [[[("", 0)], [("", 7)]]], assemble(failing_at(7, as_lists), kept, None), []
     with ordinary():
         expected = run(*given, UnboundedGauge, 1)
     assert run(*given, UnboundedGauge, 1) == expected
@@ -211,7 +209,7 @@ def test_an_error_after_pairs_that_are_lists_is_reported():
 @given(st.lists(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9)), max_size=9), max_size=4))
 def test_results_are_the_same_if_memory_is_short(records):
     splits = [[pairs, pairs] for pairs in records]
-    given = splits, assemble_functions(lists, kept, None), [], partial(Tight, 2), 1
+    given = splits, assemble(lists, kept, None), [], partial(Tight, 2), 1
     with ordinary():
         *_, expected = run(*given)
     *_, got = run(*given)
@@ -257,7 +255,7 @@ def taken(monkeypatch):
 )
 def test_when_a_sorting_job_keeps_pairs_ungrouped(taken, keys, held, sorted_on_reducing):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
-    told = run(splits, assemble_functions(lists, kept, None, True), [], UnboundedGauge, 1)
+    told = run(splits, assemble(lists, kept, None, True), [], UnboundedGauge, 1)
     assert taken["map"][0] is held
     if sorted_on_reducing is not None:
         assert bool(taken["reduce"]) == sorted_on_reducing
@@ -282,7 +280,7 @@ def test_when_a_sorting_job_keeps_pairs_ungrouped(taken, keys, held, sorted_on_r
 )
 def test_when_an_unsorted_job_keeps_pairs_ungrouped(taken, keys, held):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
-    run(splits, assemble_functions(lists, kept, None), [], UnboundedGauge, 1)
+    run(splits, assemble(lists, kept, None), [], UnboundedGauge, 1)
     assert taken == {"map": [held] * 2, "restarts": 0, "reduce": 0}
 
 
@@ -293,7 +291,7 @@ def test_when_an_unsorted_job_keeps_pairs_ungrouped(taken, keys, held):
 def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map_, odd_at, held):
     keys = [*(f"é{n}" for n in range(99)), "é3", "é95"]
     splits = [[[(key, {n} if n == odd_at else n)] for n, key in enumerate(keys)]] * 2
-    given = splits, assemble_functions(map_, kept, None), [], UnboundedGauge, 1
+    given = splits, assemble(map_, kept, None), [], UnboundedGauge, 1
     got = run(*given)
     assert taken["map"] == [held] * 2
     with ordinary():
@@ -304,7 +302,7 @@ def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map
 def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatch):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 64)
     splits = [[[(f"sensor {n % 41}", n)] for n in range(600)]] * 2
-    given = splits, assemble_functions(map_, kept, None), [], UnboundedGauge, 1
+    given = splits, assemble(map_, kept, None), [], UnboundedGauge, 1
     got = run(*given)
     assert taken["map"] == [GroupTable] * 2
     with ordinary():
@@ -327,7 +325,7 @@ def test_texts_with_lists_that_map_fills_later_stay_in_the_table(wrap):
             held.append(n)
 
     splits = [[10, 20, 30, 40, 50, 60], [70, 80, 90]]
-    told = run(splits, assemble_functions(map_, kept, None), [], UnboundedGauge, 1)
+    told = run(splits, assemble(map_, kept, None), [], UnboundedGauge, 1)
     found = dict(ast.literal_eval(told[-1][0]))
     assert found == {str(n): [wrap([n])] for n in range(10, 100)}
 
@@ -336,7 +334,7 @@ def test_pairs_are_grouped_if_there_is_a_combiner(taken):
     splits = [[[("a", 1)], [("b", 2)]]] * 2
     run(
         splits,
-        assemble_functions(lists, max, lambda key, values: max(values), True),
+        assemble(lists, max, lambda key, values: max(values), True),
         [],
         UnboundedGauge,
         1,
@@ -364,7 +362,7 @@ def test_a_late_pair_that_is_a_list_maps_no_record_twice(taken):
 
     splits = [[[(str(n), 1)] for n in range(9)] + [[["b", 1]]]] * 2
     for map_ in (counting, yielding):
-        told = run(splits, assemble_functions(map_, kept, None, True), [], UnboundedGauge, 1)
+        told = run(splits, assemble(map_, kept, None, True), [], UnboundedGauge, 1)
         assert [dict(tally.counters) for _, _, tally in told[:2]] == [{"mapped": 10}] * 2
     assert taken["restarts"] == 0
 
@@ -373,7 +371,7 @@ def test_a_late_pair_that_is_a_list_maps_no_record_twice(taken):
 def test_the_first_record_is_named_for_which_something_is_wrong(map_):
     records = [[(f"{n}", n)] for n in range(2)] + [[("a", 5), ([], 6)], [("b", 7)]]
     for around in ([[("c", 8)]], []):
-        given = [[*around, *records]], assemble_functions(failing_at(7, map_), kept, None, True), []
+        given = [[*around, *records]], assemble(failing_at(7, map_), kept, None, True), []
         with ordinary():
             expected = run(*given, UnboundedGauge, 1)
         assert "the key [], of type list" in expected[0][1]
@@ -383,7 +381,7 @@ def test_the_first_record_is_named_for_which_something_is_wrong(map_):
 @pytest.mark.parametrize("map_", [some_as_lists, some_as_lists_lazily])
 def test_pairs_before_one_that_is_a_list_are_not_lost(map_):
     splits = [[[(f"{n}", n) for n in range(first, first + 4)] for first in range(1, 9)]]
-    given = splits, assemble_functions(map_, kept, None, True), [], UnboundedGauge, 1
+    given = splits, assemble(map_, kept, None, True), [], UnboundedGauge, 1
     with ordinary():
         expected = run(*given)
     assert run(*given) == expected
@@ -393,7 +391,7 @@ def test_pairs_before_one_that_is_a_list_are_not_lost(map_):
 def test_pairs_that_do_not_fit_are_sorted_run_by_run(taken):
     splits = [[[(f"{n:03}", split)] for n in range(split, 200, 4)] for split in range(4)]
     gauge = Tight(5)
-    told = run(splits, assemble_functions(lists, kept, None, True), [], lambda: gauge, 1)
+    told = run(splits, assemble(lists, kept, None, True), [], lambda: gauge, 1)
     assert told[-1][0] == repr([(f"{n:03}", [n % 4]) for n in range(200)])
     assert taken["reduce"] == 0
     assert gauge.reliefs > 10
@@ -401,7 +399,7 @@ def test_pairs_that_do_not_fit_are_sorted_run_by_run(taken):
 
 def test_pairs_held_when_keys_begin_to_repeat_are_not_lost(taken):
     splits = [[[(f"{n}", split)] for n in range(20)] for split in range(9)]
-    told = run(splits, assemble_functions(lists, kept, None, True), [], partial(Tight, 3), 1)
+    told = run(splits, assemble(lists, kept, None, True), [], partial(Tight, 3), 1)
     assert told[-1][0] == repr(sorted((f"{n}", list(range(9))) for n in range(20)))
 
 

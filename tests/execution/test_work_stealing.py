@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from assembled import assemble
 from execution_runs import attempt, folder, items_split, reduce_work, results_of, run_job
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -20,7 +21,7 @@ from test_spilling import Tight
 from map_reduce import counter, reducers
 from map_reduce.execution import work_stealing
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import mapper
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.work_stealing import REST_S_MIN, RecordWindow, RemainingRecords
@@ -132,7 +133,7 @@ KINDS = {
 def test_records_given_back_are_mapped_by_others_once(
     kind: str, items: list[int], at: set[int]
 ) -> None:
-    functions = assemble_functions(*KINDS[kind])
+    functions = assemble(*KINDS[kind])
     split = items_split(items)
     [expected] = run_job(functions, [split], 1)
     results, outcomes = parted(functions, split, 1, at)
@@ -258,7 +259,7 @@ def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
     """One maps, the other takes back the rest at any moment."""
     items = [*range(3000)]
     split = items_split(items)
-    functions = assemble_functions(*KINDS[kind])
+    functions = assemble(*KINDS[kind])
     for turn in range(12):
         tracker = ProgressTracker()
         begun = threading.Event()
@@ -316,7 +317,7 @@ def test_light_records_are_kept() -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
     """Also where the quickest way turns out not to be possible."""
-    functions = assemble_functions(*KINDS[kind])
+    functions = assemble(*KINDS[kind])
     seen = []
 
     def map(key: int, value: int) -> Any:
@@ -325,7 +326,7 @@ def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
         threading.Event().wait(0.002)
         return KINDS[kind][0](key, value)
 
-    slow = assemble_functions(map, *KINDS[kind][1:])
+    slow = assemble(map, *KINDS[kind][1:])
     split = items_split([*range(70)])  # more than the first stretch
     with folder() as here:
         outcome, path = attempt(MapWork(split, 1), slow, here / "o")
@@ -381,7 +382,7 @@ def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_pat
 
     work = MapWork(items_split([*range(300)]), 1, patience_s=0.0)
     how = {"careful": True, "skipping": Skipping(-1)} if careful else {}
-    functions = assemble_functions(*KINDS[kind])
+    functions = assemble(*KINDS[kind])
     attempt(work, functions, tmp_path / "o", tracker=tracker, gauge=Writing(1), **how)
     assert set(while_writing) == {None}
 

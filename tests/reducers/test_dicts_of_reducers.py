@@ -8,11 +8,11 @@ import tracemalloc
 from decimal import Decimal
 
 import pytest
+from assembled import assemble
 
 from map_reduce import Job, Options, ServerInterface, reducers, testing
 from map_reduce.cli.functions import load_function
 from map_reduce.errors import FunctionError
-from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.shuffle import disk_list, value_file
 from map_reduce.reducers import as_reducer
 
@@ -53,10 +53,10 @@ def test_a_function_that_changes_its_list_disturbs_no_other(tmp_path):
 
 
 def test_values_are_combined_only_if_all_parts_combine():
-    assert assemble_functions(by_remainder, as_reducer(BOUNDED), None).combine is None
-    assert assemble_functions(by_remainder, as_reducer({"a": take_largest}), None).combine is None
+    assert assemble(by_remainder, as_reducer(BOUNDED), None).combine is None
+    assert assemble(by_remainder, as_reducer({"a": take_largest}), None).combine is None
     nested = {**COMBINING, "inner": {"n": reducers.count, "different": reducers.distinct}}
-    _, reduce, combine, *_ = assemble_functions(by_remainder, as_reducer(nested), None)
+    _, reduce, combine, *_ = assemble(by_remainder, as_reducer(nested), None)
     values = [0.1, 3, 0.7, 3, -2, 1e20, 5]
     parts = [0.1, combine("k", [combine("k", values[1:3]), *values[3:6]]), 5]
     inner = {"n": 7, "different": [0.1, 3, 0.7, -2, 1e20, 5]}

@@ -10,6 +10,7 @@ from map_reduce.execution.map.counting import CountingMap
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.job import Cache
 from map_reduce.messages.entry_names import ADDED_UP
+from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.functions import recognise_sum
 
 TAG_BYTES = 8
@@ -40,7 +41,7 @@ class Combining(NamedTuple):
 def describe_combining(reduce: Any, combine: Any, cache: Cache, sort_values: Any) -> Combining:
     """Describe the combining of a job with these functions."""
     functions = assemble_functions(
-        None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values
+        JobFunctions(None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values)
     )
     counts = isinstance(functions.map, CountingMap)
     sums = (ADDED_UP,) if adds_up(functions) and not counts else ()

@@ -20,7 +20,7 @@ from map_reduce.messages import CachePlan, Stage, StageInput
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.functions import pickle_functions, recognise_sum
+from map_reduce.shipping.functions import functions_of, mark_sums, pickle_functions
 
 if TYPE_CHECKING:
     from map_reduce.client.cache import calls as cached_calls
@@ -39,11 +39,11 @@ def submit_in_stages(
     policy = job.call_policy
     assert policy is not None
     sent = job if job.options.seed is None else seeding.seed_job(job, sources)
-    reducing = recognise_sum(sent.reduce), recognise_sum(sent.combine)
+    functions = mark_sums(functions_of(sent))
     program = JobProgram(
         job.map,
         policy.retry,
-        (*reducing, job.sort, sent.sort_values, job.save_as),
+        functions[1:],
         passes_keys=uses_key(job.map),
         records_max=records_max,
     )
@@ -68,7 +68,7 @@ def submit_in_stages(
         Stage("reduce", (StageInput(CALL_STAGE),), is_map_only=False, samples=samples),
     )
     # This reduce is only for replays. As a partial, it is no ready-made one that would wrap map.
-    staged = Job(program, partial(reducing[0]), None, job.name, job.options)
+    staged = Job(program, partial(functions.reduce), None, job.name, job.options)
     hidden = PipelineStages(stages, numbered=True, plan_cache=plan_cache, is_hidden=True)
     try:
         return submit(access, staged, sources, slots, loads, hidden)

@@ -33,6 +33,7 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
 from map_reduce.execution.stages import StagedFunctions, StageTask
+from map_reduce.pickling.job_functions import JobFunctions
 
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import SeededMap
@@ -44,7 +45,7 @@ class JobProgram(StagedFunctions):
     """The functions of such a job.
 
     Args:
-        reducing: the job's reduce, combine, sort, sort_values and save_as.
+        reducing: the fields of the job's ``JobFunctions`` that follow ``map``.
         passes_keys: if not, map ignores its first argument and gets None. So the cache finds the
             result for a line that has moved.
         records_max: how many records of each split are mapped; None: all.
@@ -77,7 +78,7 @@ class JobProgram(StagedFunctions):
         if task.stage == STORE_STAGE:
             store = _StoringMap(task, self.passes_keys, self.records_max, self.seeded)
             return _map_only(store, PairWriter)
-        last = assemble_functions(_stored_pairs, *self.reducing)
+        last = assemble_functions(JobFunctions(_stored_pairs, *self.reducing))
         if task.stage == CALL_STAGE:
             seeder = None if self.seeded is None else self.seeded.seeder
             managed = ManagedFunction(self.map, self.retry, spreads=True, seeder=seeder)

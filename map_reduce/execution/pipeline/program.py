@@ -17,6 +17,7 @@ from map_reduce.execution.pipeline.keys import frozen, key_function
 from map_reduce.execution.pipeline.side_inputs import read_table
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
+from map_reduce.pickling.job_functions import JobFunctions
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -125,9 +126,9 @@ class _StageProgram:
     ) -> LoadedFunctions:
         match output:
             case plan.ReduceGroups():
-                return assemble_functions(mapper, output.reduce, output.combine)
+                return assemble_functions(JobFunctions(mapper, output.reduce, output.combine))
             case plan.CountGroups():
-                return assemble_functions(mapper, reducers.sum, None)
+                return assemble_functions(JobFunctions(mapper, reducers.sum, None))
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():

@@ -41,6 +41,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.records.record import Birth
 from map_reduce.testing.virtual_cluster.plan import JobPlan
 
@@ -89,8 +90,7 @@ class UserWork:
     not share what a function stores in its globals.
 
     Args:
-        load: unpickles a new copy of the functions, in the form that :func:`assemble_functions`
-            takes.
+        load: unpickles a new copy of the functions, as the fields of ``JobFunctions``.
         cut: returns the input, in about this many splits.
         judge: returns what is wrong with the results (pickled parts, in order) and the counters.
         folder: an empty folder for the files of attempts.
@@ -118,7 +118,7 @@ class UserWork:
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         splits = self._cut(plan.splits)
         spec = make_job_spec(birth, plan, splits)
-        functions = assemble_functions(*self._load())
+        functions = assemble_functions(JobFunctions(*self._load()))
         sampled = Sampled(b"", 0)
         if functions.sorts and splits:
             batches = read_batches(splits[len(splits) // 2], None)
@@ -132,7 +132,7 @@ class UserWork:
 
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
         if node not in self._loaded:
-            self._loaded[node] = assemble_functions(*self._load())
+            self._loaded[node] = assemble_functions(JobFunctions(*self._load()))
         functions, attempt = self._loaded[node], order.attempt
         try:
             local = self._local(order)
