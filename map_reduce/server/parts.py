@@ -33,6 +33,7 @@ from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
+    EndedJob,
     HealthProblem,
     OrderAttempts,
     ReportAttempts,
@@ -290,7 +291,7 @@ def _list_members(directory: NodeDirectory) -> list[Member]:
 
 
 def _build_cache(
-    base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[str], None]
+    base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[EndedJob], None]
 ) -> CacheParts:
     """A script's node uses its user's folder, and all others the ring."""
     config = base.config

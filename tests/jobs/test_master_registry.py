@@ -16,6 +16,7 @@ from map_reduce.jobs.master.orders import Orders
 from map_reduce.jobs.scheduling.effects import Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
 from map_reduce.jobs.scheduling.stored import shard_labels
+from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     OVER,
     AdoptJob,
@@ -29,6 +30,8 @@ from map_reduce.messages import (
     No,
     Queued,
     ReleaseJob,
+    Stage,
+    StagePlan,
     StopAttempt,
     TaskRules,
 )
@@ -249,6 +252,21 @@ def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> Non
     orders = Orders(post, Address("me", 1), spec, 3, 60.0, received.append)
     orders.start(Start(NODE, ATTEMPT, CheckWork(), careful=False))
     assert received == [event]
+
+
+@pytest.mark.parametrize(("is_hidden", "shown"), [(False, "stage 2, map"), (True, "map")])
+def test_an_order_has_the_rules_and_the_label_of_its_stage(is_hidden: bool, shown: str) -> None:
+    sent: list[Any] = []
+    post: Any = SimpleNamespace(put=lambda node, key, order, answered: sent.append(order))
+    rules = TaskRules(gpus_per_worker=2, avoided_nodes=(NODE,))
+    spec: Any = SimpleNamespace(rules=rules, functions=Functions(b"", None, b""))
+    plan = StagePlan((Stage("a", ()), Stage("b", ())), (), 1, is_hidden)
+    start = Start(NODE, AttemptId("job", "map", 0, 0, stage=2), CheckWork(), careful=False)
+    orders = Orders(post, Address("me", 1), spec, 3, 60.0, sent.append)
+    orders.start(start, StageTasks(2, label=plan.label(2)))
+    [order] = sent
+    assert order.rules == TaskRules(timeout_s=60.0, gpus_per_worker=2)
+    assert str(order.shown_attempt) == f"{shown} task 0, attempt 1"
 
 
 def test_a_master_that_cannot_write_forgets_a_released_job() -> None:
