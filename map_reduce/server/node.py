@@ -37,7 +37,6 @@ from map_reduce.errors import ClusterError
 from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
-from map_reduce.jobs.history.gossip import HistoryGossip
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import (
     AcceptNodes,
@@ -71,7 +70,6 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.handlers import block_handlers, record_handlers
 from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, RequestTable
 from map_reduce.server.parts import NodeBase, build_parts
-from map_reduce.server.shared_files import sees_file
 from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
 from map_reduce.server.stores import resolve_data_folder
 from map_reduce.server.worker_pool import NodeWorkers
@@ -217,6 +215,8 @@ class Node:
             )
         )
         if self.history.jobs_max:
+            from map_reduce.jobs.history.gossip import HistoryGossip
+
             gossip = HistoryGossip(
                 self.history, self.peers, lambda: self._parts.ring.directory.nodes
             )
@@ -322,6 +322,8 @@ class Node:
         }
 
     def _sees_files(self, files: Sequence[FileStamp]) -> bool:
+        from map_reduce.server.shared_files import sees_file
+
         remote = self._parts.local.remote_workers
         return all(map(sees_file, files)) if remote is None else remote.sees(files)
 
