@@ -12,7 +12,7 @@ from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import Walk
 from map_reduce.pickling.process_settings import capture_settings
 from map_reduce.shipping import monkeypatches
-from map_reduce.shipping.bytecode import MISSING
+from map_reduce.shipping.used_names import MISSING
 
 _SETTINGS = {
     "digits": "the limit of digits",
@@ -35,6 +35,7 @@ def add_patches(walk: Walk) -> None:
     """Add what the script has changed in installed packages."""
     patches = dict(monkeypatches.changed_by_script())
     patches.update(monkeypatches.added_frame_methods(walk.words))
+    patches.pop(("socket", "setdefaulttimeout"), None)  # it changes no output
     for path in sorted(patches):
         walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
 

@@ -23,20 +23,26 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.pickling import classes, markers, objects, process_state, rebuild
+from map_reduce.pickling import (
+    classes,
+    cloudpickle_internals,
+    markers,
+    objects,
+    process_state,
+    rebuild,
+)
 from map_reduce.pickling.broadcast import Broadcast
+from map_reduce.pickling.cloudpickle_internals import is_sent_by_value, used_submodules
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import (
     HAS_LAZY_ANNOTATIONS,
     dispatch_implementations,
     get_annotations,
-    global_names,
     globals_in_annotations,
-    is_sent_by_value,
     locate,
     owning_module,
-    used_submodules,
 )
+from map_reduce.pickling.lazy_imports import LAZY_IMPORT, reduce_lazy_import, run_lazy_imports
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.special_types import (
     ENCODER_OPTIONS,
@@ -52,6 +58,7 @@ from map_reduce.pickling.special_types import (
     reducer_from_attributes,
     struct_arguments,
 )
+from map_reduce.util.bytecode import global_names
 
 _NOT_SENT = ("__builtins__", "__spec__", "__loader__", "__cached__")
 
@@ -104,6 +111,8 @@ class Pickler(pickle.Pickler):
         kind: Any = type(value)
         if (reduce := _REDUCERS.get(kind)) is not None:
             return reduce(self, value)
+        if kind is LAZY_IMPORT:
+            return reduce_lazy_import(value)
         if issubclass(kind, type):
             return self._reduce_class(value)
         if issubclass(kind, types.ModuleType):
@@ -166,9 +175,7 @@ class Pickler(pickle.Pickler):
             reduced = self.reduce_own_object(value, *place)
             return self.class_by_value(value) if reduced is BY_VALUE else reduced
         if place[0] is types or is_sent_by_value(place[0]):
-            from cloudpickle import cloudpickle as machinery
-
-            return machinery._class_reduce(value)
+            return cloudpickle_internals.reduce_class_plainly(value)
         return NotImplemented
 
     def function_by_value(self, function: types.FunctionType) -> Any:
@@ -176,6 +183,7 @@ class Pickler(pickle.Pickler):
         if (dispatched := dispatch_implementations(function)) is not None:
             return rebuild.make_dispatcher, dispatched
         globals_ = function.__globals__
+        run_lazy_imports(function.__code__, globals_)
         owner = owning_module(globals_)
         namespace = self.globals_ref.get(id(globals_))
         if namespace is None:
@@ -217,16 +225,14 @@ class Pickler(pickle.Pickler):
 
     def class_by_value(self, value: type) -> Any:
         """Return the class's definition and the globals that its annotations name."""
-        from cloudpickle import cloudpickle as machinery
-
-        if value in machinery._BUILTIN_TYPE_NAMES or value.__module__ == "builtins":
-            return machinery._class_reduce(value)
+        if cloudpickle_internals.is_builtin_type(value):
+            return cloudpickle_internals.reduce_class_plainly(value)
         if (
             reduction := classes.reduce_derived_class(value) or _reduce_misplaced_class(value)
         ) is not None:
             return reduction
         if classes.is_sqlalchemy_model(value):
-            identifier = machinery._get_or_create_tracker_id(value)
+            identifier = cloudpickle_internals.identifier_for(value)
             return rebuild.find_declared_class, (identifier, value.__name__)
         make, arguments, attributes, extra = classes.reduce_class(value)
         module = sys.modules.get(value.__module__)
@@ -267,9 +273,7 @@ class Pickler(pickle.Pickler):
         try:
             return marshal.loads, (marshal.dumps(code),)
         except ValueError:  # it contains an object that no compiler puts there
-            from cloudpickle import cloudpickle as machinery
-
-            return machinery._code_reduce(code)
+            return cloudpickle_internals.reduce_code(code)
 
     def _reduce_cell(self, cell: types.CellType) -> Any:
         try:
@@ -493,23 +497,17 @@ def _pickle_definition(value: Any) -> bytes | None:
 
 def get_class_token(value: type) -> str:
     """Return the identifier with which the definition of a user's class is pickled."""
-    from cloudpickle import cloudpickle as machinery
-
     if locate(value) is not None:
         _assign_stable_identifier(value)
-    return machinery._get_or_create_tracker_id(value)  # type: ignore[no-any-return]
+    return cloudpickle_internals.identifier_for(value)
 
 
 def _assign_stable_identifier(value: Any) -> None:
     """Identify a class by its name, so that the definitions from several workers make one class."""
-    from cloudpickle import cloudpickle as machinery
-
-    if isinstance(value, type) and value not in machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS:
+    if isinstance(value, type):
         module = sys.modules.get(value.__module__)
         identifier = f"{value.__module__}:{value.__qualname__}:{getattr(module, '__file__', '')}"
-        with machinery._DYNAMIC_CLASS_TRACKER_LOCK:
-            machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS.setdefault(value, identifier)
-            machinery._DYNAMIC_CLASS_TRACKER_BY_ID.setdefault(identifier, value)
+        cloudpickle_internals.suggest_identifier(value, identifier)
 
 
 _REDUCERS: dict[type, Callable[[Any, Any], Any]] = {

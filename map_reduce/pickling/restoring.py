@@ -21,9 +21,18 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
-from map_reduce.pickling import buffers, markers, objects, ownership, state, unsent
+from map_reduce.pickling import (
+    buffers,
+    cloudpickle_internals,
+    markers,
+    objects,
+    ownership,
+    state,
+    unsent,
+)
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.lazy_imports import LAZY_IMPORT
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode, PieceReference
@@ -76,6 +85,11 @@ class Restorer:
                 continue
             (number,) = part
             node = self._nodes[number]
+            if type(current) is LAZY_IMPORT and node.form != state.NAMED:
+                try:
+                    current = current.resolve()
+                except ImportError:  # the script has put something else in its place
+                    continue
             if number in self._paired or number in self._objects or not self._fits(node, current):
                 continue
             self._paired[number] = current
@@ -159,9 +173,7 @@ class Restorer:
         if node.token is not None:
             markers.register(value, node.token)
         if node.form == state.CLASS and node.detail[1] is not None and PROCESS.is_worker:
-            from cloudpickle import cloudpickle as machinery
-
-            machinery._lookup_class_or_track(node.detail[1], value)
+            cloudpickle_internals.find_or_track(node.detail[1], value)
             PROCESS.filled.add(value)
 
     def _get_value(self, part: Any) -> Any:

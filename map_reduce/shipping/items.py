@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
 from map_reduce.errors import InputTypeError, shown
-from map_reduce.pickling import classes, markers, rebuild
+from map_reduce.pickling import classes, cloudpickle_internals, markers, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
 from map_reduce.readers.frames import DataFrameRows
@@ -129,9 +129,7 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
         return target
 
     def _find_or_make(self, make: Any, *arguments: Any) -> type:
-        from cloudpickle import cloudpickle as machinery
-
-        known: type | None = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
+        known: type | None = cloudpickle_internals.find_tracked(arguments[-2])
         if known is None:
             return make(*arguments)  # type: ignore[no-any-return]
         self._known.add(known)  # another one would register with its installed base classes

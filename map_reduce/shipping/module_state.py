@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import enum
 import functools
 import io
@@ -16,20 +15,29 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from map_reduce.pickling import classes as pickling_classes
-from map_reduce.pickling import introspection, markers, ownership, state, unsent
+from map_reduce.pickling import (
+    cloudpickle_internals,
+    introspection,
+    markers,
+    ownership,
+    state,
+    unsent,
+)
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
+from map_reduce.pickling.cloudpickle_internals import is_sent_by_value
 from map_reduce.pickling.introspection import (
     dispatch_implementations,
-    is_sent_by_value,
     locate,
     owning_module,
 )
+from map_reduce.pickling.lazy_imports import LAZY_IMPORT
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import replaced_original
 from map_reduce.pickling.state import KEEP, ArrayPiece, ObjectNode, PickledPiece, PieceReference
-from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
+from map_reduce.shipping.used_names import names_and_strings_in
+from map_reduce.util.bytecode import find_filled_on_demand
 
 ENTRIES_MAX = 100
 """The entries of a larger container are pickled together, which is faster than a node for each."""
@@ -402,11 +410,9 @@ class Snapshot:
         if form == state.MODULE:
             return value.__name__
         if form == state.CLASS:
-            from cloudpickle import cloudpickle as machinery
-
             for base in value.__bases__:
                 self._part(base, _Location(base.__qualname__, ""))
-            identifier = None if locate(value) else machinery._get_or_create_tracker_id(value)
+            identifier = None if locate(value) else cloudpickle_internals.identifier_for(value)
             return (value.__module__, value.__qualname__), identifier
         if form == state.FUNCTION:
             return value.__globals__["__name__"], marshal.dumps(value.__code__)
@@ -498,13 +504,14 @@ class Snapshot:
         return number
 
     def _lazy_variables(self) -> set[str]:
-        """Return the variables that the modules fill when they are first needed."""
+        """Return the variables that the modules fill when they are first needed. Workers can make
+        such a value themselves, so it is no error if it cannot be sent."""
         codes = (
             value.__code__
             for node, value in zip(self._nodes, self._values, strict=True)
             if node.form == state.FUNCTION and node.detail[0] not in sys.stdlib_module_names
         )
-        return {name for code in codes for name in _filled_on_demand(code)}
+        return {name for code in codes for name in find_filled_on_demand(code)}
 
 
 def _can_replace_import(pickler: ArrayPickler, views: Counter[int]) -> bool:
@@ -533,7 +540,8 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
     """Return a test for entries that Python or an installed package makes during the import."""
     if form == state.MODULE:
         return lambda name, value: (
-            value is not None and sys.modules.get(f"{owner.__name__}.{name}") is value
+            type(value) is LAZY_IMPORT
+            or (value is not None and sys.modules.get(f"{owner.__name__}.{name}") is value)
         )
     if form == state.INSTANCE and issubclass(type(owner), enum.Enum):
         return lambda name, value: (
@@ -571,29 +579,3 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
         return is_descriptor or kind.__module__.partition(".")[0] in packages
 
     return is_kept
-
-
-@functools.lru_cache(maxsize=1 << 14)
-def _filled_on_demand(code: types.CodeType) -> frozenset[str]:
-    """Return the variables that a function tests and then fills, as in ``if db is None: db = …``.
-
-    Workers can make such a value themselves, so it is no error if it cannot be sent.
-    """
-    variables: set[str] = set()
-    for part in inner_code(code):
-        read: set[str] = set()
-        tested: set[str] = set()
-        arguments = part.co_varnames[: part.co_argcount]
-        steps = [*dis.get_instructions(part)]
-        for at, step in enumerate(steps):
-            if step.opname.startswith("LOAD_") and type(step.argval) is str:
-                read.add(step.argval)
-            elif "JUMP" in step.opname or step.opname == "CHECK_EXC_MATCH":
-                tested |= read
-            elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
-                is_read_again = any(later.argval == step.argval for later in steps[at + 1 :])
-                if is_read_again or {*arguments} <= {"self", "cls"}:  # not a setter
-                    variables |= tested & {step.argval}
-            elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
-                variables |= tested & {steps[at - 2].argval, steps[at - 1].argval}
-    return frozenset(variables)
