@@ -37,7 +37,7 @@ def digest_code() -> str:
 
 
 def describe_build(version: str, code_digest: str) -> str:
-    """Return a text such as "0.4.0 (code 5d41402abc4b)". Nodes before 0.4.0 report no digest."""
+    """Return a text such as "0.4.0 (code 5d41402abc4b)". A node in a script has no digest."""
     return f"{version} (code {code_digest})" if code_digest else version
 
 

@@ -170,7 +170,7 @@ class NoNodeError(ClusterError):
     """No node answers at the address."""
 
     untrusted = False
-    """Whether a node is running there, but its credentials or ours are not accepted."""
+    """Whether a node is running there, but the credentials or the versions do not fit."""
 
 
 class Unreachable(ClusterError):
@@ -178,6 +178,9 @@ class Unreachable(ClusterError):
 
     connected = False
     """Whether the node accepted the connection: then it is there, and busy or frozen."""
+
+    is_incompatible = False
+    """Whether the node has answered that it speaks another protocol."""
 
 
 class NotListening(Unreachable):

@@ -52,7 +52,9 @@ def contact_cluster(
             except ClusterError as error:
                 problems.append(str(error))
                 untrusted = untrusted or isinstance(error, NotTrusted)
-                busy = busy or (isinstance(error, Unreachable) and error.connected)
+                if isinstance(error, Unreachable):
+                    untrusted = untrusted or error.is_incompatible
+                    busy = busy or error.connected
                 busy = busy or time.monotonic() - start_s < start_s_max
                 continue
             return address, cluster

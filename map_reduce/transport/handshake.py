@@ -76,6 +76,10 @@ class GreetingRefused(ConnectionError):
     """Another daemon listens there, or it refuses this caller."""
 
 
+class OtherProtocol(GreetingRefused):
+    """A node of an incompatible version listens there."""
+
+
 class CallerRejected(ConnectionError):
     """The caller has not proved that it belongs here. ``hint`` can be sent to it."""
 
@@ -234,13 +238,13 @@ def _receive_welcome(channel: Channel, deadline: float) -> str:
     frame = channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX)
     text = read_greeting(frame.body)
     if frame.kind == message.MSG_CONNECTFAIL:
-        advice = ""
+        refusal = f"it refused the greeting: {text[:200]!r}"
         if (theirs := ANY_PROTOCOL.search(text)) and theirs[0] != PROTOCOL:
-            advice = (
-                f"; this is map-reduce {VERSION}, which speaks {PROTOCOL}: install one version on "
-                "all nodes and clients"
+            raise OtherProtocol(
+                f"{refusal}; this is map-reduce {VERSION}, which speaks {PROTOCOL}: install one "
+                "version on all nodes and clients"
             )
-        raise GreetingRefused(f"it refused the greeting: {text[:200]!r}{advice}")
+        raise GreetingRefused(refusal)
     return text
 
 

@@ -55,7 +55,13 @@ from map_reduce.transport.connection_pool import (
     PyroPostedRequest,
 )
 from map_reduce.transport.credentials import Credentials, Token
-from map_reduce.transport.handshake import CONTROL, PROTOCOL, BulkPlane, GreetingRefused
+from map_reduce.transport.handshake import (
+    CONTROL,
+    PROTOCOL,
+    BulkPlane,
+    GreetingRefused,
+    OtherProtocol,
+)
 from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.transport.resolver import Resolver, is_own_address
 
@@ -217,6 +223,7 @@ class PyroTransport:
         except OSError as error:
             ended = Unreachable(f"{peer}: no reply to {name}: {error}")
             ended.connected = isinstance(error, ConnectionLost)
+            ended.is_incompatible = isinstance(error, OtherProtocol)
             raise ended from error
         except ProtocolError as error:
             raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error

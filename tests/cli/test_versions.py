@@ -66,11 +66,6 @@ def test_the_doctor_names_nodes_whose_code_differs() -> None:
 
 
 def test_the_doctor_notes_a_client_with_other_code() -> None:
-    same, other, older = map(check, [(VERSION, digest_code()), (VERSION, "aa"), ("0.2.0.dev0", "")])
-    assert [(each.status, each.is_note) for each in (same, other, older)] == [
-        (0, False),
-        (0, True),
-        (0, True),
-    ]
+    same, other = map(check, [(VERSION, digest_code()), (VERSION, "aa")])
+    assert [(each.status, each.is_note) for each in (same, other)] == [(0, False), (0, True)]
     assert "(code aa), and this machine has" in other.text
-    assert "run map-reduce 0.2.0.dev0, and" in older.text

@@ -1,4 +1,4 @@
-"""Nodes of 0.1.0, by that version's own code, of this one, and of one that is yet to come."""
+"""Nodes of earlier releases, by their own code, of this one, and of one that is yet to come."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from releases import FIRST, ROOT, THIRD, check_out
 
 from map_reduce._version import VERSION
 from map_reduce.client.server_interface import ServerInterface
-
-ROOT = Path(__file__).resolve().parents[3]
-RELEASE = "0e30224"
+from map_reduce.server.discovery import ClusterFile, write_cluster_file
 
 SUBMIT = """
 import sys
@@ -37,12 +36,7 @@ print(job.id)
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of 0.1.0."""
-    done = subprocess.run(["git", "archive", RELEASE, "map_reduce"], cwd=ROOT, capture_output=True)
-    if done.returncode:
-        pytest.skip(f"this clone has no commit {RELEASE}: {done.stderr.decode()}")
-    folder = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", folder], input=done.stdout, check=True)
-    return folder
+    return check_out(FIRST, tmp_path_factory.mktemp("released"))
 
 
 def python(code: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -86,6 +80,21 @@ def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: 
                 assert status == 1
                 assert f"speaks map-reduce/{theirs}" in printed
                 assert "version" in printed
+
+
+@pytest.mark.long
+def test_a_cluster_that_still_runs_an_incompatible_version_is_not_called_silent(
+    tmp_path: Path,
+) -> None:
+    path = Path(os.environ["MAP_REDUCE_CLUSTER_FILE"])
+    with node(check_out(THIRD, tmp_path)) as address:
+        write_cluster_file(ClusterFile("0" * 32, (address,), 0), path)
+        try:
+            printed, status = output(ROOT, "-m", "map_reduce", "status")
+        finally:
+            path.unlink()
+    assert status == 1
+    assert "speaks map-reduce/4" in printed
 
 
 @pytest.mark.slow
