@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import aliases, classes, ownership
+from map_reduce.pickling import aliases, classes, cloudpickle_internals, ownership
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.process_state import PROCESS
 
@@ -167,12 +167,10 @@ def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, An
     """Run a class statement of the script in ``__main__``, once."""
     main = vars(PROCESS.main)
     if identifier not in PROCESS.executed_classes:
-        from cloudpickle import cloudpickle as machinery
-
         aliases.add_globals(main, uses)
         exec(marshal.loads(code), main)
         PROCESS.executed_classes[identifier] = main[name]
-        machinery._lookup_class_or_track(identifier, main[name])
+        cloudpickle_internals.find_or_track(identifier, main[name])
     return PROCESS.executed_classes[identifier]
 
 
@@ -182,9 +180,7 @@ def find_declared_class(identifier: str, name: str) -> Any:
     Raises:
         LookupError: it has not.
     """
-    from cloudpickle import cloudpickle as machinery
-
-    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(aliases.resolve(identifier))
+    cls = cloudpickle_internals.find_tracked(aliases.resolve(identifier))
     if cls is None:
         raise LookupError(
             f"the class {name} is defined in another script. Define it in a module beside the "
@@ -438,11 +434,9 @@ def make_type_parameter(
 ) -> Any:
     """Return a ``TypeVar``, ``ParamSpec`` or ``TypeVarTuple``; the same one for the same
     identifier."""
-    from cloudpickle import cloudpickle as machinery
-
     parameter = getattr(typing, kind)(name, *constraints, **settings)
     parameter.__module__ = module
-    return machinery._lookup_class_or_track(identifier, parameter)
+    return cloudpickle_internals.find_or_track(identifier, parameter)
 
 
 def make_alias(name: str, module: str, box: list[Any]) -> Any:

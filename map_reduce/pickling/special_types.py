@@ -15,7 +15,7 @@ import types
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from map_reduce.pickling import markers, objects, rebuild
+from map_reduce.pickling import cloudpickle_internals, markers, objects, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
@@ -61,9 +61,7 @@ def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
         return None
     if kind.__module__ not in CLOUDPICKLE_TYPE_MODULES and "cloudpickle" not in sys.modules:
         return None  # importing it takes longer than a small job, and nobody has added types to it
-    from cloudpickle import cloudpickle as machinery
-
-    return machinery.Pickler._dispatch_table.get(kind)  # type: ignore[no-any-return]
+    return cloudpickle_internals.find_type_reducer(kind)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -169,8 +167,6 @@ def reduce_typing_by_value(value: Any) -> Any:
         box: list[Any] = []
         empty, state = (value.__name__, module, box), (box, value.__value__)
         return rebuild.make_alias, empty, state, None, None, rebuild.fill_alias
-    from cloudpickle import cloudpickle as machinery
-
     names = [name for name in _TYPE_PARAMETER_OPTIONS if getattr(value, f"__{name}__", None)]
     if "infer_variance" in names:
         names = [name for name in names if "variant" not in name]
@@ -178,7 +174,7 @@ def reduce_typing_by_value(value: Any) -> Any:
     if getattr(value, "has_default", bool)():
         settings["default"] = value.__default__
     constraints = getattr(value, "__constraints__", ())
-    identifier = machinery._get_or_create_tracker_id(value)
+    identifier = cloudpickle_internals.identifier_for(value)
     return rebuild.make_type_parameter, (
         kind,
         value.__name__,
@@ -194,8 +190,6 @@ def struct_arguments(
 ) -> tuple[Any, ...]:
     """Return the arguments of :func:`rebuild.make_struct`, and remove the attributes that it
     sets."""
-    from cloudpickle import cloudpickle as machinery
-
     names, encoded = value.__struct_fields__, value.__struct_encode_fields__
     defaults = dict(zip(reversed(names), reversed(value.__struct_defaults__), strict=False))
     fields = []
@@ -217,11 +211,11 @@ def struct_arguments(
     return (
         value.__name__,
         value.__module__,
-        machinery._get_bases(value),
+        cloudpickle_internals.get_written_bases(value),
         fields,
         settings,
         None if after_init is None else [after_init],
-        machinery._get_or_create_tracker_id(value),
+        cloudpickle_internals.identifier_for(value),
         None,
     )
 
