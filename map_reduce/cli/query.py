@@ -20,7 +20,7 @@ from map_reduce.cli.functions import load_functions, load_record_function, split
 from map_reduce.cli.tables import Layout
 from map_reduce.cli.text_checks import TextChecks
 from map_reduce.errors import ConfigError, FunctionError, shortened
-from map_reduce.readers.table_kinds import format_of_name
+from map_reduce.readers.detection.names import format_of_name
 from map_reduce.reducers.quantiles import Quantile
 
 if TYPE_CHECKING:
@@ -86,10 +86,15 @@ class Query:
     @property
     def is_plain_job(self) -> bool:
         """Whether ``map`` and ``reduce`` are all that it needs."""
+        return self.has_results_of_job and not self._filters
+
+    @property
+    def has_results_of_job(self) -> bool:
+        """Whether it would be a plain job without ``--where``. Its files are then a job's."""
         return (
             self._map is not None
             and self._reduce is not None
-            and not (self._filters or self._options.total or self._gives_items or self._has_groups)
+            and not (self._options.total or self._gives_items or self._has_groups)
         )
 
     @property

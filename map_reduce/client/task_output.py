@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import codecs
 import io
+import logging
 import re
 import sys
 import threading
@@ -22,9 +23,8 @@ from typing import Any, TextIO
 
 from map_reduce.client.progress_bar import get_notebook_display
 from map_reduce.messages import WrittenLine
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 EXACT_LINES_MAX = 1 << 22
@@ -94,7 +94,7 @@ def task_label(line: WrittenLine) -> str:
         return {"load": "import"}.get(line.phase, line.phase)
     phase = "task" if line.phase == "whole" else line.phase
     part = f" from {line.first}" if line.first else ""
-    stage = f"stage {line.stage}, " if line.stage and not line.hides_stage else ""
+    stage = f"stage {line.stage_label}, " if line.stage_label else ""
     return f"{stage}{phase} {line.task}{part}"
 
 

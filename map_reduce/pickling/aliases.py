@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.process_state import PROCESS
 
 
@@ -35,18 +36,16 @@ def resolve(token: str) -> str:
 
 def track_class(token: str, make: Callable[[], Any]) -> Any:
     """Return this process's class for the token; the one that ``make`` returns if there is none."""
-    from cloudpickle import cloudpickle as machinery
-
     current = resolve(token)
     if current == token:
-        cls = machinery._lookup_class_or_track(token, make())
+        cls = cloudpickle_internals.find_or_track(token, make())
         if cls in PROCESS.provisional_classes:
             PROCESS.provisional_classes.discard(cls)
             PROCESS.filled.discard(cls)
         return cls
-    cls = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(current)
+    cls = cloudpickle_internals.find_tracked(current)
     if cls is None:
-        cls = machinery._lookup_class_or_track(current, make())
+        cls = cloudpickle_internals.find_or_track(current, make())
         PROCESS.provisional_classes.add(cls)
     else:
         PROCESS.filled.add(cls)

@@ -6,41 +6,21 @@ as long as everything else that is done to send them.
 
 from __future__ import annotations
 
-import dis
 import functools
 import inspect
-import opcode
 import sys
 import types
 import typing
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
-from weakref import WeakKeyDictionary
 
-_GLOBAL_OPCODES = {opcode.opmap[name] for name in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")}
-
-
-_global_names_cache: WeakKeyDictionary[types.CodeType, Mapping[str, None]] = WeakKeyDictionary()
+from map_reduce.pickling import cloudpickle_internals
+from map_reduce.pickling.lazy_imports import read_global
 
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 """Annotations are evaluated on access."""
 
 _DISPATCHER = functools.singledispatch(lambda value: value).__code__  # type: ignore[attr-defined]
-
-
-def global_names(code: types.CodeType) -> Mapping[str, None]:
-    """Return the names of the globals that this code uses, and all code inside it."""
-    names = _global_names_cache.get(code)
-    if names is None:
-        used = (
-            item.argval for item in dis.get_instructions(code) if item.opcode in _GLOBAL_OPCODES
-        )
-        names = dict.fromkeys(used)
-        for constant in code.co_consts:
-            if isinstance(constant, types.CodeType):
-                names |= global_names(constant)
-        _global_names_cache[code] = names
-    return names
 
 
 def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] | None:
@@ -49,33 +29,12 @@ def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] 
     module_name = getattr(value, "__module__", None)
     name = name or getattr(value, "__qualname__", None)
     if module_name is None or name is None:
-        from cloudpickle import cloudpickle as machinery
-
-        return machinery._lookup_module_and_qualname(value, name)  # type: ignore[no-any-return]
+        return cloudpickle_internals.search_modules(value, name)
     module = None if module_name == "__main__" else sys.modules.get(module_name)
     target: Any = module
     for part in name.split("."):
         target = getattr(target, part, None)
     return (module, name) if module is not None and target is value else None
-
-
-def is_sent_by_value(module: types.ModuleType) -> bool:
-    """Whether the script has called ``cloudpickle.register_pickle_by_value`` for the module."""
-    if "cloudpickle" not in sys.modules:
-        return False
-    from cloudpickle import cloudpickle as machinery
-
-    return bool(machinery._is_registered_pickle_by_value(module))
-
-
-def used_submodules(code: types.CodeType, uses: Iterable[Any]) -> list[types.ModuleType]:
-    """Return the modules that the code reaches as attributes of the packages that it uses."""
-    packages = [item for item in uses if isinstance(item, types.ModuleType)]
-    if not packages:
-        return []
-    from cloudpickle import cloudpickle as machinery
-
-    return machinery._find_imported_submodules(code, packages)  # type: ignore[no-any-return]
 
 
 def unwrap(function: Any) -> Any:
@@ -127,7 +86,7 @@ def globals_in_annotations(
     used = {}
     for annotation in annotations.values():
         for name in _names_in_annotation(annotation):
-            value = namespace.get(name)
+            value = read_global(namespace, name)
             if isinstance(value, type | types.ModuleType) or type(value).__module__ == "typing":
                 used[name] = value
     return used

@@ -15,15 +15,15 @@ import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
-import lz4.frame
 import pytest
 from reader_helpers import line_records
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import file_splits
-from map_reduce.client.inputs.files.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
-from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import UnreadableInput, describe_record
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
 from map_reduce.readers.storage.unpacking import detect_packing
@@ -33,12 +33,17 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
+
+def compress_with_lz4(data: bytes) -> bytes:
+    return pytest.importorskip("lz4.frame").compress(data, content_checksum=True)
+
+
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": gzip.compress,
     "bz2": bz2.compress,
     "xz": lzma.compress,
     "lzma": lambda data: lzma.compress(data, lzma.FORMAT_ALONE),
-    "lz4": lambda data: lz4.frame.compress(data, content_checksum=True),
+    "lz4": compress_with_lz4,
     "zstd": lambda data: zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: 1}),
 }
 
@@ -226,7 +231,7 @@ TEXT = "\n".join(LINES).encode()
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are cut as if they were large."""
-    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 2000)
+    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 2000)
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 5000)
 
 
@@ -251,15 +256,15 @@ def values_of(path: Path, processes: int = 4) -> list[list[tuple[int, object]]]:
         gzip.compress(TEXT[:9999]) + gzip.compress(TEXT[9999:]),
         gzip.compress(gzip.compress(TEXT, 1), 1),
         zstd.compress(TEXT[:9999]) + zstd.compress(TEXT[9999:]),
-        lz4.frame.compress(TEXT),
+        compress_with_lz4,
     ],
     ids=["one", "carriage returns", "marked", "two members", "twice", "zstd", "lz4"],
 )
 def test_a_large_packed_file_is_read_by_several(
-    small_parts: None, tmp_path: Path, packed: bytes
+    small_parts: None, tmp_path: Path, packed: bytes | Callable[[bytes], bytes]
 ) -> None:
     path = tmp_path / "a"
-    path.write_bytes(packed)
+    path.write_bytes(packed(TEXT) if callable(packed) else packed)
     parts = values_of(path)
     assert len(parts) == 4
     assert [pair for part in parts for pair in part] == list(enumerate(LINES))

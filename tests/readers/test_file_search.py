@@ -22,10 +22,10 @@ from pyarrow import feather, parquet
 from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
 
 from map_reduce.client.inputs.describe import describe_input, describe_inputs
-from map_reduce.client.inputs.files.file_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.execution.batches import read_batches
+from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, Parquet, WholeFiles
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]
@@ -527,6 +527,9 @@ def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
         values(web.address("logs/*.log"))
     with pytest.raises(InputMissingError, match="matches no file"):
         values(web.address("none/*.log"))
+    web.page("logs/", '<base href="http://["><a href="a.log"></a>')
+    with pytest.raises(InputUnreadableError, match="Invalid IPv6 URL"):
+        values(web.address("logs/*.log"))
 
 
 def test_different_addresses_have_different_names(web: ScriptedServer) -> None:

@@ -22,7 +22,8 @@ from map_reduce.errors import (
     TaskTimeoutError,
     UserCodeError,
 )
-from map_reduce.execution.batches import read_batches, record_origin
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import record_origin
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import ManagedFunction
@@ -149,7 +150,7 @@ class AttemptCalls:
         rules = DispatchRules(
             self._calls.allowance,
             records=(end or 0) - work.first,
-            timeout_s=order.timeout_s,
+            timeout_s=order.rules.timeout_s,
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )

@@ -17,6 +17,7 @@ from map_reduce.execution.pipeline.keys import frozen, key_function
 from map_reduce.execution.pipeline.side_inputs import read_table
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
+from map_reduce.pickling.job_functions import JobFunctions
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -53,7 +54,7 @@ def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.ItemOperation | pla
 
 def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.WriteFiles):
-        return files.item_encoder(part.format)
+        return files.make_encoder(part)
     if isinstance(part, plan.JoinOperation):
         return joins.join_key_function(getattr(part, "key", None))
     if isinstance(part, plan.KeyItems):
@@ -125,9 +126,9 @@ class _StageProgram:
     ) -> LoadedFunctions:
         match output:
             case plan.ReduceGroups():
-                return assemble_functions(mapper, output.reduce, output.combine)
+                return assemble_functions(JobFunctions(mapper, output.reduce, output.combine))
             case plan.CountGroups():
-                return assemble_functions(mapper, reducers.sum, None)
+                return assemble_functions(JobFunctions(mapper, reducers.sum, None))
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():
@@ -287,13 +288,16 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     if isinstance(output, plan.StoreItems) and output.with_origins:
         return fusion.keyed_by(task.locate)
     if isinstance(output, plan.WriteFiles):
-        return fusion.transform(files.item_encoder(output.format), output.label, fusion.AS_VALUES)
+        end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
+        return fusion.transform(files.make_encoder(output), output.label, end)
     return fusion.AS_VALUES
 
 
 def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
     writer: Callable[..., Any]
     match output:
+        case plan.WriteResults():
+            writer = partial(files.open_result_writer, output.format)
         case plan.WriteFiles():
             writer = partial(files.open_file_writer, output.format)
         case plan.StoreBest():

@@ -11,6 +11,7 @@ the job everywhere. Its master cannot do this if it has died.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import OrderedDict, deque
@@ -56,9 +57,8 @@ from map_reduce.records.effects import ChangeRecord, FindSilentMembers, ReadReco
 from map_reduce.records.lease import Lease, change_payload
 from map_reduce.records.record import Birth, Record
 from map_reduce.transport.effects import Ask
-from map_reduce.util.lazy import LazyLogger
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 ENDINGS_KEPT_MAX = 64
@@ -372,10 +372,9 @@ class Watcher:
             with self._lock:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
                 job.owner, job.title = spec.owner, spec.title
-                if spec.plan is not None and not spec.plan.is_hidden:
+                if spec.plan is not None and (stages := spec.plan.labelled_stages()):
                     # A client that attaches must learn that it is a pipeline.
-                    stages = tuple(StageProgress(stage.name) for stage in spec.plan.stages)
-                    job.progress = Progress(stages=stages)
+                    job.progress = Progress(stages=tuple(StageProgress(s.name) for s in stages))
                 job.birth = birth
             return birth
         return job.birth

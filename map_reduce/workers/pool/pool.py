@@ -23,6 +23,7 @@ to other threads. Leaving all work to them would cost a short task more than its
 from __future__ import annotations
 
 import itertools
+import logging
 import os
 import threading
 import time
@@ -33,7 +34,6 @@ from pathlib import Path
 
 from map_reduce.errors import Refused
 from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
-from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.machine import CgroupMemory, has_memory_for, read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
@@ -41,7 +41,7 @@ from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
 from map_reduce.workers.pool.slot import Slot
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
-log = LazyLogger(__name__)
+log = logging.getLogger(__name__)
 JOIN_WAIT_S = 10.0
 
 CHECKS_MAX = 4
@@ -140,7 +140,7 @@ class ProcessWorkerPool:
         slots = self._tasks.slots
         pids = [slot.pid for slot in slots if slot.task is not None and slot.task.job == task.job]
         sizes = [read_process_memory(pid) for pid in pids if pid is not None]
-        return has_memory_for(max([task.order.memory_mb_max << 20, *sizes]), room)
+        return has_memory_for(max([task.order.rules.memory_mb_max << 20, *sizes]), room)
 
     def _group_for(self, task: Assignment) -> _SlotGroup:
         return self._checks if task.is_check else self._tasks

@@ -1,4 +1,4 @@
-"""Nodes of 0.1.0, by that version's own code, of this one, and of one that is yet to come."""
+"""Nodes of earlier releases, by their own code, of this one, and of one that is yet to come."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from releases import FIRST, ROOT, THIRD, check_out
 
 from map_reduce._version import VERSION
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.server.discovery import ClusterFile, write_cluster_file
 
 pytestmark = pytest.mark.long
-
-ROOT = Path(__file__).resolve().parents[3]
-RELEASE = "0e30224"
 
 SUBMIT = """
 import sys
@@ -39,12 +38,7 @@ print(job.id)
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of 0.1.0."""
-    done = subprocess.run(["git", "archive", RELEASE, "map_reduce"], cwd=ROOT, capture_output=True)
-    if done.returncode:
-        pytest.skip(f"this clone has no commit {RELEASE}: {done.stderr.decode()}")
-    folder = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", folder], input=done.stdout, check=True)
-    return folder
+    return check_out(FIRST, tmp_path_factory.mktemp("released"))
 
 
 def python(code: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -81,13 +75,28 @@ def node(code: Path, *options: str) -> Iterator[str]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: Path) -> None:
-    for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, "4")):
+    for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, "5")):
         with node(there) as address:
             for command in (("node", "--join", address), ("status", "--address", address)):
                 printed, status = output(here, "-m", "map_reduce", *command)
                 assert status == 1
                 assert f"speaks map-reduce/{theirs}" in printed
                 assert "version" in printed
+
+
+@pytest.mark.long
+def test_a_cluster_that_still_runs_an_incompatible_version_is_not_called_silent(
+    tmp_path: Path,
+) -> None:
+    path = Path(os.environ["MAP_REDUCE_CLUSTER_FILE"])
+    with node(check_out(THIRD, tmp_path)) as address:
+        write_cluster_file(ClusterFile("0" * 32, (address,), 0), path)
+        try:
+            printed, status = output(ROOT, "-m", "map_reduce", "status")
+        finally:
+            path.unlink()
+    assert status == 1
+    assert "speaks map-reduce/4" in printed
 
 
 @pytest.mark.slow

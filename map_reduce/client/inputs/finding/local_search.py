@@ -1,0 +1,158 @@
+"""Finds the local files that match a pattern (``patterns.py``).
+
+No record must be counted twice. So a file that is found in several ways, such as by a link, is
+found once, and wildcards leave out ``_temporary`` folders.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from map_reduce.client.inputs.finding import patterns
+from map_reduce.errors import (
+    InputMissingError,
+    shortened,
+)
+from map_reduce.readers.storage import local
+from map_reduce.util.redaction import redact_argument
+from map_reduce.util.user_warnings import warn
+
+
+def expand_pattern(path: str) -> list[str]:
+    """Return the file itself if it exists, or else the files that match the pattern, by name and
+    without folders.
+
+    Raises:
+        InputMissingError: there is no such file.
+    """
+    if _exists(path):
+        return [path]
+    if path.startswith("~") and (expanded := os.path.expanduser(path)) != path:
+        return expand_pattern(expanded)
+    if broken := local.explain_broken_address(path):
+        raise InputMissingError(broken)
+    quoted = repr(shortened(redact_argument(path), 300))
+    where = "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
+    if not glob.has_magic(path):
+        raise InputMissingError(f"no file {quoted}{where}")
+    links: list[str] = []
+    matched = sorted(glob_files(path, links))
+    for folder in map(str, Path(path).parents if not matched else ()):
+        if glob.has_magic(folder) and _exists(folder):  # for example "copy [1]"
+            matched = sorted(glob_files(glob.escape(folder) + path[len(folder) :], links))
+            break
+    notes: list[str] = []
+    files = patterns.without_temporary(path, unique_files(matched), notes)
+    for note in notes:
+        warn(note)
+    warn_of_links(path, links)
+    if not files:
+        outcome = "only temporary files" if notes else "only directories" if matched else "no file"
+        raise InputMissingError(f"the pattern {quoted} matches {outcome}{where}")
+    return files
+
+
+def list_saved_parts(folder: str) -> list[str]:
+    """Return the files of a folder if all are parts of a complete ``save``, in their order."""
+    names = (list_folder(folder) if os.path.isdir(folder) else None) or []
+    if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
+        return []
+    names.sort(key=lambda name: (len(name), name))
+    return [os.path.join(folder, name) for name in names]
+
+
+def list_folder(folder: str) -> list[str] | None:
+    """Return the names in a folder, or None if it cannot be listed."""
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return None
+
+
+def _exists(path: str) -> bool:
+    try:
+        return os.path.lexists(path)
+    except ValueError:  # a null character
+        return False
+
+
+def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
+    """Yield the files and folders that match. Adds links to folders that ``**`` met to
+    ``links``."""
+    parts = pattern.split(os.sep)
+    if not parts[-1] and os.path.basename(pattern.rstrip(os.sep)) != "**":
+        parts[-1] = os.curdir  # only folders match
+    folders = [(os.sep if os.path.isabs(pattern) else "", patterns.PathPattern(parts))]
+    while folders:
+        folder, wanted = folders.pop()
+        for name, is_folder in _entries(folder, wanted.first_parts()).items():
+            if wanted.matches((name,)):
+                yield os.path.join(folder, name)
+            if is_folder and wanted.enters((name,)):
+                path = os.path.join(folder, name)
+                is_link = os.path.islink(path)
+                if is_link and wanted.is_recursive(()) and not name.startswith("."):
+                    links.append(path)
+                folders.append((path, wanted.below(name, is_link=is_link or name == os.curdir)))
+
+
+def _entries(folder: str, parts: list[str]) -> dict[str, bool]:
+    """Return the names in a folder that can match these parts, and whether each is a folder.
+
+    Only a wildcard needs the permission to list the folder.
+    """
+    paths = {part: os.path.join(folder, part) for part in parts if not glob.has_magic(part)}
+    entries = {name: os.path.isdir(path) for name, path in paths.items() if _exists(path)}
+    if any(map(glob.has_magic, parts)):
+        try:
+            with os.scandir(folder or os.curdir) as listing:
+                for entry in listing:
+                    is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+                    entries[entry.name] = is_folder
+        except OSError as error:
+            _warn_of_folder(error)
+    return entries
+
+
+def unique_files(paths: list[str]) -> list[str]:
+    """Return the paths without folders, and with one path for each file."""
+    by_identity: dict[tuple[int, int, str], str] = {}
+    for path in paths:
+        try:
+            status = os.stat(path)
+        except OSError:  # the job reports it when it reads the file
+            by_identity[0, 0, os.path.abspath(path)] = path
+            continue
+        if stat.S_ISDIR(status.st_mode):
+            continue
+        # Hard links count as different files, because nothing tells which name is the original.
+        real = os.path.realpath(path) if status.st_nlink > 1 else ""
+        identity = status.st_dev, status.st_ino, real
+        if identity not in by_identity or os.path.realpath(path) == os.path.abspath(path):
+            by_identity[identity] = path
+    return sorted(by_identity.values())
+
+
+def _warn_of_folder(error: OSError) -> None:
+    """Warn of a folder that cannot be read. The other folders are still used, as with all
+    patterns."""
+    if not isinstance(error, FileNotFoundError | NotADirectoryError):
+        warn(f"the files in {error.filename!r} are left out: {error.strerror}")
+
+
+def warn_of_links(pattern: str, links: list[str]) -> None:
+    """Warn if the pattern meets links to folders elsewhere, because their files are not read."""
+    for link in links:
+        real, start = os.path.realpath(link), os.path.realpath(pattern.partition("**")[0] or ".")
+        if not f"{real}{os.sep}".startswith(os.path.join(start, "")) and os.path.isdir(real):
+            inside = os.path.join(link, "**", pattern.rpartition(os.sep)[2])
+            warn(
+                f"** does not follow links to folders, and {link!r} is such a link; to read its "
+                f"files too, name it: Files({pattern!r}, {inside!r})"
+            )
+            return

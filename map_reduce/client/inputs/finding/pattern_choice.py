@@ -1,0 +1,45 @@
+"""Leaves out the matches of a pattern that are of another kind, such as a README among tables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from map_reduce.readers.detection.file_choice import RECORD_KINDS, FileChoice
+from map_reduce.readers.detection.names import are_of_one_kind
+from map_reduce.util.redaction import public_name, redact_argument
+
+if TYPE_CHECKING:
+    from map_reduce.readers.storage.file_status import StoredFile
+
+
+def choose_matches(
+    pattern: str, files: Sequence[str | StoredFile], kind: str
+) -> Sequence[str | StoredFile]:
+    """Return the files that can have records of this kind, and warn of the others."""
+    if kind not in RECORD_KINDS or are_of_one_kind(names := [*map(_name_of, files)]):
+        return files
+    choice = FileChoice(kind)
+    chosen = [
+        file
+        for file, name in zip(files, names, strict=True)
+        if _is_empty(file) or choice.accepts(name)
+    ]
+    if all(map(_is_empty, chosen)):
+        return files
+    choice.warn(
+        f"the pattern {redact_argument(pattern)!r}",
+        "To choose the files yourself, pass a pattern for each kind of name, or name them in full",
+    )
+    return chosen
+
+
+def _name_of(file: str | StoredFile) -> str:
+    return file if isinstance(file, str) else public_name(file.address).partition("?")[0]
+
+
+def _is_empty(file: str | StoredFile) -> bool:
+    if isinstance(file, str):
+        return os.path.isfile(file) and not os.path.getsize(file)
+    return file.size == 0

@@ -1,0 +1,203 @@
+"""Chooses the files of a table among those in a folder, on this machine or in a store.
+
+Delta, Hudi and Iceberg keep files with changed and deleted rows beside the current ones, and only
+their logs say which are which. Folders and patterns that reach into such a table are refused,
+unless their files are certain to be current. Files that are named in full can be those of any
+version, so they are refused only if they are certain to mix versions.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from urllib.parse import unquote
+
+from map_reduce.client.inputs.finding import table_logs
+from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.readers.detection.contents import TABLE_MAGIC
+from map_reduce.util.redaction import redact_argument
+
+MAGIC_BYTES = max(map(len, TABLE_MAGIC))
+
+SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
+"""Files that describe the other files of a table. The first two look like Parquet files."""
+
+_BACKUP_SUFFIX = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
+_DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
+_HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")
+_ICEBERG_LOG = re.compile(r".*\.metadata\.json(\.gz)?")
+
+NAMES_SHOWN = 3
+
+
+def table_files(
+    folder: str,
+    paths: Sequence[str],
+    read_heads: Callable[[list[str]], Iterable[bytes | None]],
+    warnings: list[str],
+) -> list[str]:
+    """Return the files with a table's rows, among all files in its folder.
+
+    Like Spark and pyarrow, this leaves out names that begin with an underscore. Files without the
+    ending ``.parquet`` are recognised by their first bytes.
+
+    Args:
+        read_heads: returns the first bytes of each file, or None if it cannot be read. Such a file
+            is kept, so that the job reports its error.
+        warnings: gets a warning if other files are left out.
+
+    Raises:
+        InputMissingError: there are no such files.
+    """
+    start = len(folder.rstrip("/")) + 1
+    visible = [
+        path
+        for path in paths
+        if not any(name.startswith("_") and "=" not in name for name in path[start:].split("/"))
+    ]
+    others = [path for path in visible if not path.endswith(".parquet")]
+    heads = dict(zip(others, read_heads(others), strict=True))
+    left_out = {
+        path
+        for path, head in heads.items()
+        if _BACKUP_SUFFIX.search(path) or not (head is None or head.startswith(TABLE_MAGIC))
+    }
+    data_files = [path for path in visible if path not in left_out]
+    name = redact_argument(folder)
+    if not data_files:
+        raise InputMissingError(
+            f"there is no .parquet file in {name!r}, and no other Parquet or Arrow file"
+        )
+    if with_data := sorted(path[start:] for path in left_out if heads[path] != b""):
+        names = ", ".join(map(repr, with_data[:NAMES_SHOWN]))
+        more = len(with_data) - NAMES_SHOWN
+        warnings.append(
+            f"files in {name!r} are left out, because they are backups, unfinished, or neither "
+            f"Parquet nor Arrow: {names}{f' and {more:,} more' if more > 0 else ''}. To choose the "
+            "files yourself, pass a pattern"
+        )
+    return data_files
+
+
+def refuse_versioned_tables(
+    paths: Sequence[str], list_folders: table_logs.ListFolders, read: table_logs.ReadFiles
+) -> None:
+    """Check that no file can have old rows of a Delta, Hudi or Iceberg table.
+
+    Args:
+        paths: absolute paths, or addresses without queries.
+
+    Raises:
+        InputUnreadableError: a file can have such rows.
+    """
+    folders = {path.rpartition("/")[0] for path in paths}
+    parents = {parent for folder in folders for parent in _ancestors(folder)}
+    logs = [
+        f"{parent}/{log}"
+        for parent in sorted(parents)
+        for log in ("metadata", "_delta_log", ".hoodie")
+    ]
+    for path, names in zip(logs, list_folders(logs), strict=True):
+        if names is None:
+            continue
+        root, _, log = path.rpartition("/")
+        table = repr(redact_argument(root))
+        if log == "metadata":
+            versions = [*filter(_ICEBERG_LOG.fullmatch, names)]
+            is_numbered = any(re.match(r"v?\d", name) for name in versions)
+            if is_numbered or (versions and f"{root}/data" in parents):
+                raise _versioned_error(table, "an Iceberg", "pyiceberg", "table.scan().to_arrow()")
+            continue
+        files = [file for file in paths if file.startswith(f"{root}/")]
+        if log == "_delta_log":
+            is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
+            if is_table and not table_logs.are_current_in_delta(root, files, names, read):
+                raise _delta_error(table)
+        else:
+            is_table = not names or any(map(_HUDI_LOG.fullmatch, names))
+            if is_table and not table_logs.are_current_in_hudi(root, files, names, list_folders):
+                raise _hudi_error(table)
+
+
+def refuse_mixed_versions(paths: Iterable[str]) -> None:
+    """Check that local files, such as those of a pattern that a shell has expanded, are not from
+    different versions of a Delta or Hudi table.
+
+    Raises:
+        InputUnreadableError: they are.
+    """
+    files = set(map(os.path.realpath, paths))
+    if len(files) < 2:
+        return
+    folders = {os.path.dirname(file) for file in files}
+    for root in sorted({parent for folder in folders for parent in _ancestors(folder)}):
+        if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
+            raise _delta_error(repr(root))
+        if os.path.isdir(f"{root}/.hoodie"):
+            inside = (file for file in files if file.startswith(f"{root}/"))
+            groups = [match[1] for match in map(table_logs.HUDI_FILE.fullmatch, inside) if match]
+            if len(set(groups)) < len(groups):
+                raise _hudi_error(repr(root))
+
+
+def _are_one_delta_version(root: str, files: set[str]) -> bool:
+    """Whether the commits in the log allow a version of the table that has all of these files."""
+    commits = [
+        _changes(commit, root, files)
+        for commit in sorted(Path(root).glob("_delta_log/*.json"))
+        if commit.stem.isdigit()
+    ]
+    first_changes = {
+        file: is_added for commit in commits[::-1] for file, is_added in commit.items()
+    }
+    absent = {file for file, is_added in first_changes.items() if is_added}
+    for commit in commits:
+        if not absent:
+            break
+        absent = {file for file in absent | commit.keys() if not commit.get(file)}
+    return not absent
+
+
+def _changes(commit: Path, root: str, files: set[str]) -> dict[str, bool]:
+    """Return which of the files a commit adds (True) or removes (False)."""
+    try:
+        actions = [json.loads(line) for line in commit.read_bytes().splitlines() if line.strip()]
+    except (OSError, ValueError) as error:
+        raise InputUnreadableError(
+            f"cannot read {str(commit)!r}, which says which files of the Delta table are current: "
+            f"{error}"
+        ) from error
+    changes = {
+        os.path.join(root, unquote(action[kind]["path"])): kind == "add"
+        for kind in ("remove", "add")  # a commit can remove a file and add it again
+        for action in actions
+        if action.get(kind)
+    }
+    return {file: is_added for file, is_added in changes.items() if file in files}
+
+
+def _ancestors(folder: str) -> Iterator[str]:
+    """Yield a folder and its parents, up to the root or the host."""
+    yield folder
+    while "/" in folder and not (folder := folder.rpartition("/")[0]).endswith(":/"):
+        yield folder
+
+
+def _delta_error(table: str) -> InputUnreadableError:
+    return _versioned_error(
+        table, "a Delta", "deltalake", f"Parquet(*DeltaTable({table}).file_uris())"
+    )
+
+
+def _hudi_error(table: str) -> InputUnreadableError:
+    return _versioned_error(table, "a Hudi", "hudi", "the rows of the table's latest snapshot")
+
+
+def _versioned_error(table: str, kind: str, package: str, rows: str) -> InputUnreadableError:
+    return InputUnreadableError(
+        f"{table} is {kind} table, so its files have deleted rows, too. Install {package}, and "
+        f"pass {rows}"
+    )

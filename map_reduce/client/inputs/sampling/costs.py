@@ -1,0 +1,206 @@
+"""Takes the sample of an input from which the cost of a job is estimated.
+
+The sample is the beginning of a few evenly spaced splits, or of the small files that share one:
+whole lines, or neighbouring items. So it has the same neighbours as a split, and shows
+differences between the parts of an input. It misses order or clusters that are shorter than the
+distance between two pieces. Sorting jobs sample single records instead (``key_ranges.py``).
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence, Sized
+from math import ceil
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.items.chunking import (
+    CHUNK_BYTES_TARGET,
+    TASKS_PER_SLOT,
+    stable_items,
+)
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.errors import InputTypeError
+from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
+from map_reduce.readers import kinds
+from map_reduce.readers.frames import DataFrameRows
+from map_reduce.readers.text import lines
+from map_reduce.shipping.items import pickle_items
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs.files.cutting import TextBlock
+
+
+PIECES = 8
+
+
+PIECE_BYTES_MIN, PIECE_BYTES_MAX = 64 << 10, 4 << 20
+
+
+PIECE_ITEMS_MIN, PIECE_ITEMS_MAX = 125, 25_000
+
+
+class SampleInput(msgspec.Struct, frozen=True):
+    """Pieces of an input, each of which becomes a split.
+
+    Attributes:
+        split_bytes: sizes of the splits of the whole input; an estimate for items.
+        scale: the size of the whole input divided by that of the sample, in bytes or items.
+        text: a description of the sample, for people.
+    """
+
+    pieces: tuple[TextBlock | Split, ...]
+    split_bytes: tuple[int, ...]
+    scale: float
+    text: str
+
+
+def sample_inputs(
+    sources: Sequence[AnyInput], share: float, slots: int, items_per_chunk: int
+) -> SampleInput:
+    """Return a sample of about ``share`` of each input, within bounds.
+
+    Raises:
+        InputTypeError: an input is an iterator or a pipe, so the job would miss the sample.
+        InputError: a file cannot be read.
+    """
+    samples = [_sample_source(source, share, slots, items_per_chunk) for source in sources]
+    if len(samples) == 1:
+        return samples[0]
+    split_bytes = tuple(size for sample in samples for size in sample.split_bytes)
+    taken_bytes = sum(sum(sample.split_bytes) / sample.scale for sample in samples)
+    return SampleInput(
+        tuple(piece for sample in samples for piece in sample.pieces),
+        split_bytes,
+        sum(split_bytes) / taken_bytes if taken_bytes else 1.0,
+        "; ".join(sample.text for sample in samples),
+    )
+
+
+def _sample_source(source: AnyInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
+    if isinstance(source, FileInput):
+        return _sample_files(source, share, slots)
+    if isinstance(source, RingInput):
+        return _sample_ring(source, share)
+    return _sample_items(source, share, slots, items_per_chunk)
+
+
+def _evenly_spaced(count: int, pieces: int = PIECES) -> list[int]:
+    """Return up to ``pieces`` numbers from 0 … ``count`` - 1, evenly spaced."""
+    pieces = min(pieces, count)
+    return [count * number // pieces for number in range(pieces)]
+
+
+def _sample_ring(source: RingInput, share: float) -> SampleInput:
+    splits = source.splits
+    sizes = tuple(map(get_split_bytes, splits))
+    numbers = _evenly_spaced(len(splits), min(PIECES, ceil(share * len(splits))))
+    taken_bytes = sum(sizes[number] for number in numbers)
+    scale = sum(sizes) / taken_bytes if taken_bytes else 1.0
+    text = f"{taken_bytes:,} bytes of blocks in the ring, {len(numbers)} of {len(splits)}"
+    return SampleInput(tuple(splits[number] for number in numbers), sizes, scale, text)
+
+
+def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
+    if source.pipes and source.pipes[0] in source.stored:
+        raise InputTypeError(
+            f"the server does not send parts of {source.name_of(source.pipes[0])!r}, so there is "
+            "no sample; save the file, and pass its path"
+        )
+    if source.pipes:
+        raise InputTypeError(
+            f"a sample from the pipe {source.pipes[0]} would be missing in the job; pass files"
+        )
+    plan = cutting.plan_file_splits(source, slots)
+    texts = list(plan.texts())
+    wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
+    size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
+    blocks: list[TextBlock] = []
+    read_bytes = sample_bytes = 0
+    for text in (texts[number] for number in _evenly_spaced(len(texts))):
+        head = _read_head(text, size)
+        if head is None:
+            continue
+        block, file_bytes = head
+        blocks.append(block)
+        sample_bytes += len(block.data)
+        read_bytes += file_bytes
+    scale = plan.total_bytes / read_bytes if read_bytes else 1.0
+    description = f"{sample_bytes:,} bytes of {len(blocks)} files"
+    kind = kinds.get_record_kind(source.format)
+    if kind.unit:
+        count = sum(
+            kind.count(lines.Lines(block.path, block.format), block.data) for block in blocks
+        )
+        wording = "of text, about" if kind.is_text else "in"
+        description = (
+            f"{sample_bytes:,} bytes {wording} {count:,} {kind.unit}s from {len(blocks)} places"
+        )
+    split_bytes = tuple(map(get_split_bytes, plan.splits))
+    return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), description)
+
+
+def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
+    """Return whole lines from the beginning of a split, and their size in the file; None if there
+    are none."""
+    blocks = cutting.read_split_blocks(split, size)
+    block = next(blocks, None)
+    if block is None:
+        return None
+    if kinds.get_record_kind(block.format).is_table:
+        return block, max(1, block.bytes_in)
+    if not block.packed:
+        last = next(blocks, None)  # the rest of a long line, if the split ends there
+        if last is not None and len(block.data) + len(last.data) <= size:
+            block = msgspec.structs.replace(block, data=block.data + last.data)
+        return block, len(block.data)
+    # The compression of the rest is unknown without reading it, so assume that of the beginning.
+    share = len(block.data) / (len(block.data) + sum(len(rest.data) for rest in blocks))
+    return block, max(1, round(share * (split.end - split.start)))
+
+
+def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
+    records = source.records
+    if isinstance(records, Iterator) or not isinstance(records, Sized):
+        raise InputTypeError(
+            "a sample from an iterator would be missing in the job; pass a list, another "
+            "container or files"
+        )
+    total = len(records)
+    size = max(PIECE_ITEMS_MIN, min(int(share * total) // PIECES, PIECE_ITEMS_MAX))
+    starts = _evenly_spaced(min(PIECES, -(-total // size)))
+    starts = [start * total // max(1, len(starts)) for start in starts]
+    pieces = []
+    taken_bytes = 0
+    for first, run in _read_runs(records, starts, size):
+        taken_bytes += len(pickle_items(run, first, source.keyed))  # the size in the job
+        pairs: Sequence[Any] = run
+        if not source.keyed:
+            pairs = run.sample() if isinstance(run, DataFrameRows) else [*enumerate(run, first)]
+        pieces.append(InlineItems(pickle_items(pairs, first, True), len(pairs), first, True))
+    count = sum(piece.count for piece in pieces)
+    total_bytes = round(taken_bytes * total / max(1, count))
+    chunks = max(1, min(slots * TASKS_PER_SLOT, total // items_per_chunk))
+    chunks = max(chunks, min(total, -(-total_bytes // CHUNK_BYTES_TARGET)))
+    split_bytes = (total_bytes // chunks,) * chunks if total else ()
+    text = f"{count:,} of {total:,} items, from {len(pieces)} places"
+    return SampleInput(tuple(pieces), split_bytes, max(1.0, total / max(1, count)), text)
+
+
+def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int, Sequence[Any]]]:
+    """Yield up to ``size`` neighbouring records for each start, none of them twice."""
+    ends = [*starts, len(records)][1:]
+    if isinstance(records, Sequence):
+        for start, end in zip(starts, ends, strict=True):
+            run = records[start : min(end, start + size)]
+            yield start, run if isinstance(run, DataFrameRows) else list(run)
+        return
+    source = stable_items(records)
+    position = 0
+    for start, end in zip(starts, ends, strict=True):
+        length = min(end - start, size)
+        run = list(itertools.islice(source, start - position, start - position + length))
+        position = start + len(run)
+        yield start, run

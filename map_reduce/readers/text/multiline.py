@@ -1,0 +1,152 @@
+"""Reads records of text that do not end with each line.
+
+A line itself, or the one before it, shows whether a record of several lines begins there. So a text
+can be cut at any line, and the cut moved to the next record.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from map_reduce.errors import InputEncodingError
+from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.text.line_endings import has_unambiguous_line_end
+from map_reduce.readers.text.lines import (
+    Lines,
+    PieceAt,
+    Undecodable,
+    decode_leniently,
+    readable_text,
+)
+
+
+class SeparatedRecords(RecordKind):
+    """The text between two separators, which replace line ends. Empty records are left out."""
+
+    unit = "record"
+
+    def initial_format(self, format: TextFormat) -> TextFormat:
+        return msgspec.structs.replace(format, line_end=self.rows.separator)
+
+    def begin(
+        self, first: bytes, format: TextFormat, start: int, path: str
+    ) -> tuple[TextFormat, int, int]:
+        if not has_unambiguous_line_end(format):
+            raise InputEncodingError(
+                f"in {format.encoding}, {format.line_end!r} can be part of a letter, so it cannot "
+                f"separate records; save {path!r} in UTF-8, for example with iconv"
+            )
+        return super().begin(first, format, start, path)
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[NumberedRecords]:
+        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+            if "" in texts:
+                kept = [at for at, text in enumerate(texts) if text != ""]
+                numbers, texts = [numbers[at] for at in kept], [texts[at] for at in kept]
+            if texts:
+                yield numbers, texts, bytes_in
+
+
+class MultilineRecords(RecordKind):
+    """Lines up to the next one that begins a record, or to a separating line, which is in none."""
+
+    follows_lines = False
+
+    def __init__(self, rows: Rows) -> None:
+        super().__init__(rows)
+        self._separates = not rows.begin
+        pattern = re.escape(rows.separator) + r"\Z" if self._separates else rows.begin
+        self._match = re.compile(pattern).match
+
+    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+        pending: list[bytes] = []
+        before = 0
+        for data, bytes_in in lines.whole(pieces):
+            cut = self._last_cut(lines, data)
+            if cut is not None and (cut or pending):
+                yield b"".join((*pending, data[:cut])), bytes_in if cut else before
+                pending, data = [], data[cut:]
+            pending.append(data)
+            before = bytes_in
+        if rest := b"".join(pending):
+            yield rest, before
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[NumberedRecords]:
+        pending: list[Any] = []  # lines of a record that can continue
+        first = bytes_in = 0
+        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+            keys: list[int] = []
+            values: list[Any] = []
+            at = 0
+            for mark in self._marks(lines, texts):
+                if pending or mark > at:
+                    keys.append(first if pending else numbers[at])
+                    values.append(_join_lines(pending + texts[at:mark]))
+                    pending = []
+                at = mark + self._separates
+            if at < len(texts):
+                first = first if pending else numbers[at]
+                pending += texts[at:]
+            if any(value == "" for value in values):
+                keys = [key for key, value in zip(keys, values, strict=True) if value != ""]
+                values = [value for value in values if value != ""]
+            if values:
+                yield keys, values, bytes_in
+        if pending and (value := _join_lines(pending)) != "":
+            yield [first], [value], bytes_in
+
+    def skip(
+        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
+    ) -> tuple[int, int]:
+        size_bytes = skipped = 0
+        for line in lines:
+            is_mark = self._is_mark(line, format)
+            if is_mark and not self._separates:
+                break
+            size_bytes += len(line)
+            skipped += 1
+            if is_mark:
+                break
+        return size_bytes, skipped
+
+    def _marks(self, lines: Lines, texts: list[Any]) -> list[int]:
+        """The positions of lines that begin or separate records."""
+        match = self._match
+        if lines.keep_bad:
+            texts = [readable_text(text, lines.format.encoding) for text in texts]
+        if self._separates:
+            separator = self.rows.separator
+            return [at for at, text in enumerate(texts) if text == separator]
+        return [at for at, text in enumerate(texts) if match(text)]
+
+    def _is_mark(self, line: bytes, format: TextFormat) -> bool:
+        text = decode_leniently(line, format).removesuffix(format.line_end)
+        return self._match(text.removesuffix("\r")) is not None
+
+    def _last_cut(self, lines: Lines, data: bytes) -> int | None:
+        """Where the last record in some lines begins, or None if none begins there."""
+        end = len(data)
+        while end:
+            start = lines.ends.last(data, end - len(lines.ends.mark))
+            if self._is_mark(data[start:end], lines.format):
+                return end if self._separates else start
+            end = start
+        return None
+
+
+def _join_lines(lines: list[Any]) -> Any:
+    """Join a record's lines without empty ones at its end. An invalid line replaces the record."""
+    try:
+        text = "\n".join(lines)
+    except TypeError:
+        return next(line for line in lines if type(line) is Undecodable)
+    return text.rstrip("\n")
