@@ -240,6 +240,7 @@ def test_parts_of_a_table_depend_on_its_partition_columns(tmp_path):
     assert not {*digests(Parquet(moved))} & {*before}
 
 
+@pytest.mark.long
 def test_only_very_many_tiny_files_share_splits(tmp_path):
     paths = [write(tmp_path / f"{n:04}", f"{n}\n") for n in range(1500)]
     assert len(digests(paths[:500])) == 500

@@ -18,6 +18,8 @@ from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedErr
 from map_reduce.testing import sequential
 from map_reduce.util.scratch import remove_abandoned
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 100
 
 

@@ -104,6 +104,7 @@ class Story:
             self.step(lanes, 0.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_shares_never_exceed_the_limits_and_nothing_starves(seed):
     story = Story(seed)

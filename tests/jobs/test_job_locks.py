@@ -34,6 +34,8 @@ from map_reduce.messages import (
 from map_reduce.testing.virtual_cluster.plan import draw_plan
 from simulation.jobs.work import carry_out
 
+pytestmark = pytest.mark.long
+
 
 class LockChecked:
     """An object whose attributes are looked up with the lock held."""

@@ -43,6 +43,7 @@ from map_reduce.testing.virtual_cluster.world import SECOND_US
 NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ttl_s", [0.0, 60.0])
 def test_results_are_kept_for_their_time_and_no_longer(ttl_s: float) -> None:
     run = run_of(rules=TaskRules(result_ttl_s=ttl_s))
@@ -158,6 +159,7 @@ def test_a_node_that_leaves_hands_its_jobs_over() -> None:
     assert masters == [first.member, None]
 
 
+@pytest.mark.long
 def test_a_master_logs_once_which_nodes_it_waits_for_and_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -269,6 +271,7 @@ def test_an_order_has_the_rules_and_the_label_of_its_stage(is_hidden: bool, show
     assert str(order.shown_attempt) == f"{shown} task 0, attempt 1"
 
 
+@pytest.mark.long
 def test_a_master_that_cannot_write_forgets_a_released_job() -> None:
     run = run_of(1000)
     after(run, 1)

@@ -45,6 +45,7 @@ def test_a_row_of_a_node_that_is_not_named_is_no_message():
             ReduceWork(0, 1, 1, "", (Address("a", 1),), ((place, "x", 0, 1),))
 
 
+@pytest.mark.long
 def test_the_outputs_of_a_hundred_thousand_map_tasks_fit_a_message():
     job_id = "f" * 64
     nodes = [Address(f"10.1.{n // 250}.{n % 250}", 9000) for n in range(1000)]

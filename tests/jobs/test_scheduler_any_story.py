@@ -5,6 +5,7 @@ the job ends, and if it is done then its result is whole."""
 import math
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
@@ -36,6 +37,8 @@ from map_reduce.messages import (
     TaskRules,
     WholeWork,
 )
+
+pytestmark = pytest.mark.long
 
 PORTS = 4
 pick = st.integers(0, 1000)

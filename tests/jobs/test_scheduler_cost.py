@@ -3,6 +3,7 @@
 import sys
 from collections import deque
 
+import pytest
 from scheduling_fakes import items, job, member, scheduler_of
 
 from map_reduce.jobs.scheduling.effects import Commit, Finish, Start
@@ -17,6 +18,8 @@ from map_reduce.messages import (
     ReduceOutput,
     Running,
 )
+
+pytestmark = pytest.mark.long
 
 
 def steps_of(call):

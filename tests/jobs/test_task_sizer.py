@@ -230,6 +230,7 @@ HEAVY = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
 @pytest.mark.parametrize("records", HEAVY.values(), ids=HEAVY)
 def test_heavy_records_take_as_long_as_in_a_pool(records, text):
@@ -245,6 +246,7 @@ def test_heavy_records_are_found_among_light_ones(between, text):
     assert Cluster(splits, 4, text=text).run() <= 1.15 * by_pool(records, 4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [2, 4])
 def test_so_they_do_on_several_nodes(nodes):
     for records in (HEAVY["a dozen"], HEAVY["a hundred"], HEAVY["a thousand"]):

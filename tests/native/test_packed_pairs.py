@@ -122,6 +122,7 @@ def test_they_are_sorted_as_python_sorts(pairs):
     assert list(made) == [key for key, _ in expected]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bits", [1, 7, 8, 9, 17, 40, 64])
 @pytest.mark.parametrize("form", [int, str, "{:b}".format])
 def test_thousands_are_sorted_however_many_bits_of_their_keys_differ(bits, form):
@@ -158,6 +159,7 @@ def test_segments_are_grouped_in_order_or_as_they_came(pairs, most):
     assert repr(groups_of(held(pairs), in_order=False)) == repr(list(groups.items()))
 
 
+@pytest.mark.long
 @given(
     st.lists(st.dictionaries(texts, st.lists(scalars, min_size=1, max_size=9), min_size=1)),
     st.booleans(),
@@ -323,6 +325,7 @@ def test_places_that_are_not_there_are_refused():
         made[1]
 
 
+@pytest.mark.long
 def test_no_reference_is_lost_or_kept_nor_memory():
     key, value, big = "a key of its own", "a value that is long enough to be known again", 1 << 70
     before = [sys.getrefcount(thing) for thing in (key, value, big)]

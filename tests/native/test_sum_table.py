@@ -308,6 +308,7 @@ def test_all_values_are_kept_in_their_order(lists, partitions):
     assert len(values) == sum(counts)
 
 
+@pytest.mark.long
 def test_many_values():
     pairs = [(f"{number % 997:x}" * (1 + number % 9), number) for number in range(50_000)]
     table = new_table(counts=True)
@@ -325,6 +326,7 @@ def test_many_values():
     assert table.listed() == ([], [], [])
 
 
+@pytest.mark.long
 def test_many_keys():
     chance = random.Random(3)
     keys = [f"{number:0{chance.randrange(1, 30)}x}" for number in range(50_000)]
@@ -439,6 +441,7 @@ def test_no_reference_is_lost_or_kept():
     assert [sys.getrefcount(thing) for thing in (key, long_key, value, *pairs)] == held
 
 
+@pytest.mark.long
 def test_no_memory_is_kept():
     import tracemalloc
 

@@ -15,6 +15,8 @@ from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 from simulation.ring.settled import direct_transport
 
+pytestmark = pytest.mark.long
+
 COMMANDS = {
     "paths": "--members 8 16 --lookups 20",
     "lengths": "--members 16 --lists 2 --lookups 20",

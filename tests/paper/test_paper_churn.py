@@ -7,6 +7,8 @@ import pytest
 from simulation.figures.churn import Setup, churn
 from simulation.figures.upkeep import upkeep
 
+pytestmark = pytest.mark.long
+
 
 def test_lookups_hold_while_members_come_and_go() -> None:
     quiet = Setup(60, 8, interval_s=10, rate=0.0, seconds=120, lookups_per_s=3)

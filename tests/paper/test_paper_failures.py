@@ -7,6 +7,8 @@ import pytest
 from map_reduce.ring import lookup, member
 from simulation.figures.failures import deviation, healing, lookups_after, lost_keys
 
+pytestmark = pytest.mark.long
+
 
 def test_lookups_find_their_way_while_nobody_has_noticed_that_half_is_gone() -> None:
     table = lookups_after(300, 16, [0.0, 0.2, 0.5], 400, seed=1)

@@ -7,6 +7,8 @@ import pytest
 
 from simulation.figures.load import load
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def by_rule() -> dict[str, dict[str, float]]:

@@ -9,6 +9,8 @@ import pytest
 from map_reduce.ring.fingers import FingerTable
 from simulation.figures.paths import distribution, paths
 
+pytestmark = pytest.mark.long
+
 TOLERANCE = 0.25
 
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from simulation.figures.churn import Setup, lookups_during
 from simulation.figures.views import views
+
+pytestmark = pytest.mark.long
 
 
 def test_a_view_of_the_whole_ring_leaves_one_to_ask_and_costs_memory() -> None:

@@ -158,6 +158,7 @@ def test_prepared_environment_is_left_alone(prepared: Path) -> None:
     assert lib(prepared, "is_prepared core").returncode == 1
 
 
+@pytest.mark.long
 def test_seeds_of_a_simulator_are_named_and_counted(prepared: Path) -> None:
     command = prepared / "scripts/suites/simulate", "--only", "jobs"
     result = run(*command, 3, 7, PYTHONPATH=str(ROOT))

@@ -14,6 +14,8 @@ import pytest
 from map_reduce.util.native import compiled
 from map_reduce.workers.interpreter import HAS_FORK_SERVER
 
+pytestmark = pytest.mark.long
+
 SCRIPT = """
 import sys
 

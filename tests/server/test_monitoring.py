@@ -27,6 +27,8 @@ from map_reduce.server.vitals import Vitals
 from map_reduce.session import local_cluster
 from map_reduce.session.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 METRIC = r"\b(?:map_reduce|process)_[a-z_]+"
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 WAITS = """
 import threading
 from map_reduce.server.serve import exit_within

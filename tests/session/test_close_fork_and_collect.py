@@ -24,6 +24,8 @@ from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60
 
 

@@ -16,6 +16,8 @@ from map_reduce.cli.entry_point import main
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
 PRETEND = "import map_reduce._version\nmap_reduce._version.PYTHON = '3.99'\n"
 
 

@@ -13,6 +13,8 @@ from simulation.blocks.mutants import MUTANTS
 from simulation.blocks.plan import draw_plan
 from simulation.blocks.run import run_plan
 
+pytestmark = pytest.mark.long
+
 DIGEST = "bd073adb5d30d2741483b5ea84c863c6"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 

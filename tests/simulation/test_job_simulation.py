@@ -9,6 +9,8 @@ from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.mutants import MUTANTS, mutated
 from simulation.jobs.work import SyntheticWork, carry_out
 
+pytestmark = pytest.mark.long
+
 FOUND_BY = {
     "reduce-before-the-ledger": 3,
     "tell-the-end-at-once": 0,

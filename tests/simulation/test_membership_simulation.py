@@ -25,6 +25,8 @@ from simulation.ring import mutants
 from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
 from simulation.ring.run import run_plan
 
+pytestmark = pytest.mark.long
+
 S = SECOND_US
 ONE_WAY = (
     PlanEvent(5 * S, RingActKind.DEAFEN, (0, 1), 60 * S),

@@ -7,6 +7,8 @@ from simulation.records.__main__ import main
 from simulation.records.explore import SCENARIOS, Explorer
 from simulation.records.mutants import MUTANTS
 
+pytestmark = pytest.mark.long
+
 
 class OneIsEnough(Proposer):
     """Any replica counts as a majority."""

@@ -10,6 +10,8 @@ from simulation.records.mutants import MUTANTS
 from simulation.records.plan import draw_plan
 from simulation.records.run import run_plan
 
+pytestmark = pytest.mark.long
+
 DIGEST = "34cd8cd60db1cb1b58274d404dbef133"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 

@@ -10,6 +10,8 @@ from simulation.ring.explore import explore
 from simulation.ring.small_ring import SmallRing, SmallState
 from simulation.ring.world import in_ring_order
 
+pytestmark = pytest.mark.long
+
 
 def test_three_members_hold_and_heal_in_every_state() -> None:
     findings = explore(SmallRing(in_ring_order(3), 2), 10_000, healing=True)

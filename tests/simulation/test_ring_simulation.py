@@ -15,6 +15,8 @@ from simulation.ring.plan import RingRunSettings, draw_plan
 from simulation.ring.run import run_plan
 from simulation.verdict import Verdict
 
+pytestmark = pytest.mark.long
+
 TRACES = {True: "9d670ff4f1ee267e8957f5eb4dd7c5e4", False: "d015c2054393e25abfbf97f169ef4ee2"}
 """Of seed 7: equal on every version of Python."""
 

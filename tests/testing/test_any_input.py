@@ -17,6 +17,8 @@ from map_reduce import Csv, Files, ServerInterface, origin, reducers
 from map_reduce.errors import InputMissingError
 from map_reduce.testing import run_under_chaos, sequential, simulate
 
+pytestmark = pytest.mark.long
+
 
 def describe(key: Any, value: Any) -> Iterator[tuple[str, Any]]:
     yield "records", (key, str(value), tuple(origin()))

@@ -18,6 +18,8 @@ from hypothesis import strategies as st
 from map_reduce.testing import ChaosCluster, run_under_chaos, sequential
 from map_reduce.testing import sequential as reference
 
+pytestmark = pytest.mark.long
+
 PAGE = (Path(__file__).parents[2] / "docs" / "testing.md").read_text(encoding="utf-8")
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 

@@ -44,7 +44,10 @@ from map_reduce.workers.pool import forkserver_client, handle, idle, spawner
 from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
-pytestmark = pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system"),
+]
 
 
 @contextmanager

@@ -35,7 +35,10 @@ from map_reduce.workers.interface import JobKey
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool import forkserver_client, spawner
 
-pytestmark = pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system"),
+]
 
 
 def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:

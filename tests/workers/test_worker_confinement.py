@@ -16,6 +16,8 @@ from map_reduce.messages import Failed
 from map_reduce.workers.confinement import Limits
 from map_reduce.workers.interpreter import without_secrets
 
+pytestmark = pytest.mark.long
+
 SECRETS = {
     "MAP_REDUCE_TOKEN_FILE": "/home/a/token",
     "MR_CERTS_FOLDER": "/home/a/certs",

@@ -17,6 +17,8 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
+pytestmark = pytest.mark.long
+
 
 def keeping_all(wanted: StartAttempt) -> StartAttempt:
     """The same attempt, which is to give back nothing."""

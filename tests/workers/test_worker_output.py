@@ -18,6 +18,8 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
+pytestmark = pytest.mark.long
+
 
 def written(
     pool: ProcessWorkerPool, map: Any, items: list[Any], **more: Any

@@ -14,8 +14,8 @@ ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = ROOT / "deploy/slurm.sh"
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="Slurm is for Linux"),
     pytest.mark.long,
+    pytest.mark.skipif(sys.platform != "linux", reason="Slurm is for Linux"),
 ]
 
 PROGRAM = """

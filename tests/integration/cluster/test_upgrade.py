@@ -84,7 +84,6 @@ def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: 
                 assert "version" in printed
 
 
-@pytest.mark.long
 def test_a_cluster_that_still_runs_an_incompatible_version_is_not_called_silent(
     tmp_path: Path,
 ) -> None:
