@@ -78,7 +78,7 @@ class Layout:
         row = look_up_format(format)
         if row.kind != "text":
             return self.to_row
-        return self.to_line if row.suffix == "txt" else self.without_empty_key
+        return self.to_line if row.takes_only_lines else self.without_empty_key
 
     def header(self) -> list[str]:
         """Return the names of the columns if there are no results."""

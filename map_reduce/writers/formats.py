@@ -8,8 +8,8 @@ cannot hold it. The *file kind* says what happens to the encoded values:
     parquet   They are cells. A file is written when the types of its columns are known.
     pickle    There are none: the script pickles many results at once.
 
-No other module chooses by the name of a format. Tasks and the script look up their writers by the
-file kind, so a new format of text needs only its encoders and its row.
+Tasks and the script look up their writers by the file kind. So a new format of text needs only its
+encoders, its row, and its name in ``OutputPart``.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ class FileFormat(NamedTuple):
     Attributes:
         encoders: makes the encoders for a key with its value, and for an item. It imports what
             they need, since few runs need it. None if tasks cannot write the format.
+        takes_only_lines: whether an item has to be a text or a number.
         library: a module that has to be installed.
     """
 
@@ -44,6 +45,7 @@ class FileFormat(NamedTuple):
     encoders: Callable[[], tuple[ResultEncoder, ItemEncoder]] | None
     has_header: bool = False
     can_be_compressed: bool = True
+    takes_only_lines: bool = False
     library: str = ""
 
 
@@ -62,10 +64,14 @@ def _table_encoders() -> tuple[ResultEncoder, ItemEncoder]:
 
 FORMATS = {
     "jsonl": FileFormat("jsonl", "text", text.json_encoders),
-    "text": FileFormat("txt", "text", lambda: (text.result_to_text, text.item_to_line)),
+    "text": FileFormat(
+        "txt", "text", lambda: (text.result_to_text, text.item_to_line), takes_only_lines=True
+    ),
     "csv": FileFormat("csv", "csv", partial(_csv_encoders, raw=False), has_header=True),
     "csv-raw": FileFormat("csv", "csv", partial(_csv_encoders, raw=True), has_header=True),
-    "lines": FileFormat("txt", "text", lambda: (text.result_to_lines, text.item_to_line)),
+    "lines": FileFormat(
+        "txt", "text", lambda: (text.result_to_lines, text.item_to_line), takes_only_lines=True
+    ),
     "parquet": FileFormat(
         "parquet", "parquet", _table_encoders, can_be_compressed=False, library="pyarrow"
     ),

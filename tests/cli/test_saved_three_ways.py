@@ -80,6 +80,10 @@ def test_a_filter_that_leaves_nothing_gives_the_files_of_an_empty_job(shell, fla
     assert saved("none") == expected
 
 
+def test_a_repeated_name_is_changed_as_in_a_job(shell):
+    assert shell("sales.csv --key city --value city --head 1 --csv").startswith("city,value_city\n")
+
+
 def test_messages_and_the_manual_know_every_format():
     assert {*get_args(get_type_hints(OutputPart)["form"])} == {"", *TASK_FORMATS}
     manual = (Path(__file__).parents[2] / "docs" / "output.md").read_text()
