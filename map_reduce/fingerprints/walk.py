@@ -15,7 +15,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.fingerprints.bytecode import read_code
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
 from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
@@ -29,6 +28,7 @@ from map_reduce.pickling.introspection import (
     locate,
     owning_module,
 )
+from map_reduce.pickling.lazy_imports import read_global, run_lazy_imports
 from map_reduce.pickling.legacy import first_name_of
 from map_reduce.pickling.ownership import (
     MAIN_NAMES,
@@ -37,12 +37,8 @@ from map_reduce.pickling.ownership import (
     managing_packages,
 )
 from map_reduce.shipping import monkeypatches
-from map_reduce.shipping.bytecode import (
-    ImportStatement,
-    find_imports,
-    inner_code,
-)
 from map_reduce.shipping.process_objects import reseed_generator
+from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code, read_code
 
 ROLE_PART = "the argument "
 SHARING_PART = "the sharing of objects"
@@ -259,6 +255,7 @@ class Walk(ValueDigester):
             self._note_module(owner.__name__)
             if not is_user_module(owner):
                 return
+        run_lazy_imports(code, namespace)
         yield from self._describe_annotations(function, namespace)
         defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         for value in (*cells.values(), *defaults):
@@ -302,7 +299,7 @@ class Walk(ValueDigester):
         self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
     ) -> Any:
         """Return what stands for a dotted name. Of a user's module, only that attribute counts."""
-        value = namespace[path[0]]
+        value = read_global(namespace, path[0])
         self._note_use(value, code)
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
             if is_user_module(value):
@@ -326,7 +323,7 @@ class Walk(ValueDigester):
 
     def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
         """Return the definition that a global variable has, or else the name of its own part."""
-        value = namespace[name]
+        value = read_global(namespace, name)
         if issubclass(type(value), type | types.FunctionType | types.ModuleType):
             return (value,)
         key = id(namespace), name

@@ -163,13 +163,13 @@ def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview]
     try:
         unpickler.load()
     except (Exception, SystemExit):  # noqa: BLE001  a user's __setstate__ can raise anything
-        from cloudpickle import cloudpickle as machinery
+        from map_reduce.util.bytecode import global_names
 
         unfinished = [part for parts in (*unpickler.metastack, unpickler.stack) for part in parts]
         for at in range(len(unfinished) - 1, -1, -1):
             before, after = unfinished[:at], unfinished[at + 1 :]
             if unfinished[at] is rebuild.fill_function and len(after) > 3:
-                names = machinery._extract_code_globals(after[0].__code__)
+                names = global_names(after[0].__code__)
                 return next(
                     (item for item in after[:0:-1] if type(item) is str and item in names), ""
                 )

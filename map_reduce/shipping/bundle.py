@@ -27,7 +27,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import FunctionError, MapReduceWarning
-from map_reduce.pickling import arrival, buffers, classes, markers, process_settings, rebuild
+from map_reduce.pickling import (
+    arrival,
+    buffers,
+    classes,
+    cloudpickle_internals,
+    markers,
+    process_settings,
+    rebuild,
+)
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
@@ -36,8 +44,7 @@ from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.pickling.stand_ins import installed_stand_ins
 from map_reduce.pickling.working_folder import stamp_folder
-from map_reduce.shipping import bytecode, monkeypatches, script
-from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
+from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.shipping.modules import ModuleSources
 from map_reduce.shipping.process_objects import (
@@ -46,7 +53,9 @@ from map_reduce.shipping.process_objects import (
     reduce_thread_local,
     reseed_generator,
 )
+from map_reduce.shipping.used_names import MISSING, names_and_strings_in
 from map_reduce.util import environment
+from map_reduce.util.bytecode import inner_code
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
@@ -337,9 +346,7 @@ class BundleBuilder:
     def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
         """Add the modules whose classes can be in data that the cluster holds, and return pickles
         of such classes of the script. That data has only their earlier definitions."""
-        from cloudpickle import cloudpickle as machinery
-
-        tracked: list[type] = [*machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS]
+        tracked: list[type] = cloudpickle_internals.list_tracked()
         names = _SENT_MODULES | {kind.__module__ for kind in tracked}
         for module in _own_modules():
             if module.__name__ in names - MAIN_NAMES and any(
@@ -611,9 +618,7 @@ class BundleBuilder:
     def _add_change(self, module: str, path: Sequence[str], value: Any) -> None:
         """Send a change of an installed module, or warn that this is impossible."""
         try:
-            change = (
-                DELETED if value is bytecode.MISSING else encode_change(value, self.pickle_value)
-            )
+            change = DELETED if value is MISSING else encode_change(value, self.pickle_value)
             problem = "cannot be pickled" if change is NotImplemented else ""
         except FunctionError:  # the functions may not use it
             problem = "is too large to be sent"
@@ -744,11 +749,9 @@ class _TrackingPickler(ArrayPickler):
             main = vars(sys.modules["__main__"])
             statement = script.find_statement(value.__name__)
             if statement is not None and main.get(value.__name__) is value:
-                from cloudpickle import cloudpickle as machinery
-
                 names = statement.names & main.keys() - {value.__name__}
                 later = {name for name in names if _is_declared_after(main[name], statement)}
-                identifier = machinery._get_or_create_tracker_id(value)
+                identifier = cloudpickle_internals.identifier_for(value)
                 self._builder.add_code_by_value(marshal.loads(statement.code), main)
                 arguments = (
                     *(statement.code, value.__name__, identifier),
