@@ -28,6 +28,8 @@ def check_out(commit: str, folder: Path) -> Path:
             pytest.skip(f"this clone has no commit {commit}")
         code.mkdir()
         subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
+        # An editable installation would lend it today's compiled part, which does not fit.
+        (code / "map_reduce/_kernel.py").write_text("raise ImportError")
     return code
 
 
