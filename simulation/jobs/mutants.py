@@ -105,7 +105,7 @@ MUTANTS: dict[str, JobMutant] = {
     "outcomes-are-not-kept": JobMutant(
         kept_outcomes.KeptOutcomes, "keep", lambda self, *given: None
     ),
-    "nothing-is-adopted": JobMutant(scheduler, "adopt", lambda *args: ()),
+    "nothing-is-adopted": JobMutant(recovery, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(
         state.ExecutorState, "reported", _ignoring_epoch(state.ExecutorState.reported)
     ),
@@ -113,7 +113,7 @@ MUTANTS: dict[str, JobMutant] = {
         journal.Journal, "read_ledger", _without_wins(journal.Journal.read_ledger)
     ),
     "a-takeover-forgets-the-bounds": JobMutant(
-        scheduler, "restore", _without_bounds(recovery.restore)
+        recovery, "restore", _without_bounds(recovery.restore)
     ),
     "a-useless-output-is-made-as-before": JobMutant(
         ledger.Ledger, "work", _without_again_flag(ledger.Ledger.work)
