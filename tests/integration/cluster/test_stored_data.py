@@ -26,7 +26,14 @@ FILES = {
     "array.json": '[{"id": 1}, {"id": 2}]',
     "numbers.txt": "1\ntwo\n3\n",
     "helper.py": """
-import dataclasses, json, re
+import dataclasses, json, re, resource, socket, threading
+
+def change_settings():
+    socket.setdefaulttimeout(60)
+    threading.stack_size(4 << 20)
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    if hard_limit >= 5000:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (5000, hard_limit))
 
 SPACE = re.compile(" +")
 
@@ -195,6 +202,7 @@ def report(kind, cases):
 warnings.simplefilter("ignore")
 with ServerInterface("embedded", quiet=True, slots=1) as server:
     report("job", jobs())
+    helper.change_settings()
     report("pipeline", pipelines(CACHE))
     report("pipeline with a version", pipelines(PAID))
 report("shell", one_liners())
@@ -241,6 +249,7 @@ def revenue(last_step, options=None):
 def list_ended():
     return {job.id for job in server.jobs() if job.phase in ("done", "failed")}
 
+helper.change_settings()
 server = ServerInterface(sys.argv[1], quiet=True)
 jobs = {
     "finished": revenue(list, Options(cache=True)).start(),
