@@ -244,7 +244,7 @@ def test_the_current_line_is_known_at_any_time(three: list[Path], tmp_path: Path
 def test_a_suspect_line_is_skipped_in_its_own_file_only(three: list[Path], tmp_path: Path) -> None:
     """Line 2 is in each of them; that of the second file is left out, by its position."""
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values[0], None)
-    bad = BadRecord(f"line 2 of {three[1]}", "", "died")
+    bad = BadRecord(f"line 2 of {three[1]}", "", "died", kind="died")
     skipping = Skipping(-1, (Suspect("map", 3, bad),))
     work = WholeWork(split_of(three))
     outcome, path = attempt(work, functions, tmp_path / "o", careful=True, skipping=skipping)

@@ -35,7 +35,7 @@ OF_NO_USE = {
 }
 
 SCRIPT_MODULES_MAX, WORKER_MODULES_MAX = 277, 162
-"""Modules of this library. Each takes about 0.6 ms. Before you raise a limit, look with
+"""Modules of this library. Each takes about 0.7 ms. Before you raise a limit, look with
 ``python -X importtime`` for a part that only some jobs use, and import it where they do."""
 
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
