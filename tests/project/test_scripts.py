@@ -85,6 +85,18 @@ def test_help_prints_the_usage(path: str) -> None:
     assert path in result.stdout
 
 
+def test_ci_names_its_steps_and_refuses_others() -> None:
+    lines = run(ROOT / ".ci/run", "--list").stdout.splitlines()
+    usual = {line.split()[0] for line in lines if "only if named" not in line}
+    assert {line.split()[0] for line in lines} - usual == {"ray", "spark", "slow"}
+    metadata = (ROOT / "pyproject.toml").read_text()
+    versions = {f"python-{version}" for version in re.findall(r"Python :: (3\.\d+)", metadata)}
+    assert {"tests", "dask", *versions} <= usual
+    refused = run(ROOT / ".ci/run", "tests", "nonsense")
+    assert refused.returncode == 1
+    assert "there is no step nonsense" in refused.stderr
+
+
 def test_contributing_explains_every_script() -> None:
     text = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     assert [path for path in SCRIPTS if f"`{path}`" not in text] == []
@@ -146,6 +158,7 @@ def test_prepared_environment_is_left_alone(prepared: Path) -> None:
     assert lib(prepared, "is_prepared core").returncode == 1
 
 
+@pytest.mark.long
 def test_seeds_of_a_simulator_are_named_and_counted(prepared: Path) -> None:
     command = prepared / "scripts/suites/simulate", "--only", "jobs"
     result = run(*command, 3, 7, PYTHONPATH=str(ROOT))

@@ -27,6 +27,8 @@ from map_reduce.server.vitals import Vitals
 from map_reduce.session import local_cluster
 from map_reduce.session.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 METRIC = r"\b(?:map_reduce|process)_[a-z_]+"
 
@@ -113,6 +115,7 @@ def test_health_has_the_words_for_what_is_wrong(server: MonitoringServer) -> Non
     assert ask(server.address, "/metrics").status == 200
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_frozen_node_is_noticed(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,12 +9,15 @@ from queue import SimpleQueue
 from typing import Any
 
 import msgspec
+import pytest
 from worker_orders import WAIT_S, Ends, Gate, files_in, forever, order, process_pool, start
 
 from map_reduce.messages import MapOutput, MapWork, Rest, StartAttempt
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.pool import ProcessWorkerPool
+
+pytestmark = pytest.mark.long
 
 
 def keeping_all(wanted: StartAttempt) -> StartAttempt:
@@ -47,6 +50,7 @@ def test_records_behind_a_heavy_one_are_given_back_while_it_is_mapped(
     assert rests.empty()
 
 
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_each_record_has_the_time_of_an_attempt(pool: ProcessWorkerPool) -> None:
     def slow(index: int, item: Any) -> Any:
         threading.Event().wait(0.4)

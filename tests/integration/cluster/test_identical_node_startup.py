@@ -21,6 +21,8 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 
+pytestmark = pytest.mark.long
+
 COMMAND = [sys.executable, "-m", "map_reduce"]
 
 
@@ -90,6 +92,7 @@ def alike(tmp_path: Path) -> Iterator[Alike]:
     nodes.kill_all()
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_all_have_died(
     alike: Alike,
 ) -> None:

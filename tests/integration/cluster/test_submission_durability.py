@@ -26,6 +26,8 @@ from map_reduce.records.record import Birth
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
+pytestmark = pytest.mark.long
+
 ITEMS = 40
 WAIT_S = 30.0
 CLEAN_S = 90.0  # a node that a busy machine let miss a job's end hears of it when it next repairs
@@ -153,12 +155,14 @@ def test_members_that_lost_their_memory_are_gone(monkeypatch: pytest.MonkeyPatch
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_silent_members_are_gone_when_they_have_left_the_ring(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert not seen({HERE[0]: HERE[0]}, HERE[:1], monkeypatch)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.parametrize(
     "answers",
     [{HERE[0]: HERE[0]}, dict.fromkeys(HERE), {HERE[0]: Replica(HERE[0].address, 9)}],

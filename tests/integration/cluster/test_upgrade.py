@@ -20,6 +20,8 @@ from map_reduce._version import VERSION
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.server.discovery import ClusterFile, write_cluster_file
 
+pytestmark = pytest.mark.long
+
 SUBMIT = """
 import sys
 from map_reduce.client.server_interface import ServerInterface
@@ -82,7 +84,6 @@ def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: 
                 assert "version" in printed
 
 
-@pytest.mark.long
 def test_a_cluster_that_still_runs_an_incompatible_version_is_not_called_silent(
     tmp_path: Path,
 ) -> None:
@@ -154,7 +155,7 @@ def total(key: int, values: list[int]) -> int:
     return sum(values)
 
 
-@pytest.mark.long
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.timeout(300)
 def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_path: Path) -> None:
     with ExitStack() as rest:

@@ -15,6 +15,8 @@ from map_reduce.errors import Unreachable
 from map_reduce.server import node as node_module
 from map_reduce.session.node_process import NodeLaunch, terminate_all
 
+pytestmark = pytest.mark.long
+
 
 def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout_s)
@@ -26,6 +28,7 @@ def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
         connection.close()
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with open(log, "wb") as file:
