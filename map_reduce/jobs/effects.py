@@ -11,24 +11,15 @@ While a step waits for a result, it holds no lock except one taken with :class:`
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Generator, Iterable
 from enum import Enum
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import BlockRef, DeleteStageData, Done, EndJob
-from map_reduce.messages.identifiers import Member
+from map_reduce.messages import BlockRef
 from map_reduce.records.effects import RecordEffect
 from map_reduce.transport.effects import Ask, AskAll
 
-log = logging.getLogger(__name__)
-
 T = TypeVar("T")
-
-END_JOB_TRIES = 4
-"""How often to repeat a message to a busy node. If it misses all, its next repair learns of the
-end."""
 
 
 class FetchBlock(NamedTuple):
@@ -99,20 +90,6 @@ class Driver(Protocol):
 
     def close(self) -> None:
         """Drop waiting steps, and return when the running ones have ended."""
-
-
-def send_end_job(member: Member, message: EndJob | DeleteStageData) -> Steps[None]:
-    """Notify a node of the end of a job or a stage. The message can be lost; it is repeated a few
-    times if the node is only busy."""
-    for tries_left in reversed(range(END_JOB_TRIES)):
-        try:
-            yield Ask(member.address, message, (Done,))
-            return
-        except ClusterError as error:
-            busy = isinstance(error, Unreachable) and error.connected
-            if not busy or not tries_left:
-                log.info("%s did not take %s: %s", member, type(message).__name__, error)
-                return
 
 
 def to_bitmap(numbers: Iterable[int]) -> bytes:

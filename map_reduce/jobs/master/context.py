@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import NamedTuple, Protocol
 
 import msgspec
 
-from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, send_end_job
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.jobs.effects import Driver, Steps, ThreadGroup
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler, SchedulerLimits
 from map_reduce.jobs.scheduling.stored import StageEnd
-from map_reduce.messages import DeleteStageData, EndJob, Order, PastJob
+from map_reduce.messages import DeleteStageData, Done, EndJob, Order, PastJob
 from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import AnswerCallback
+from map_reduce.transport.effects import Ask
 from map_reduce.transport.threads import run_logging_errors
 from map_reduce.util.environment import Secrets
+
+log = logging.getLogger(__name__)
+
+END_JOB_TRIES = 4
+"""How often to repeat a message to a busy node. If it misses all, its next repair learns of the
+end."""
 
 
 class LocalPeer(Protocol):
@@ -111,3 +120,17 @@ class MasterContext(msgspec.Struct, frozen=True):
     def close(self) -> None:
         self.orders.close()
         self.driver.close()
+
+
+def send_end_job(member: Member, message: EndJob | DeleteStageData) -> Steps[None]:
+    """Notify a node of the end of a job or a stage. The message can be lost; it is repeated a few
+    times if the node is only busy."""
+    for tries_left in reversed(range(END_JOB_TRIES)):
+        try:
+            yield Ask(member.address, message, (Done,))
+            return
+        except ClusterError as error:
+            busy = isinstance(error, Unreachable) and error.connected
+            if not busy or not tries_left:
+                log.info("%s did not take %s: %s", member, type(message).__name__, error)
+                return

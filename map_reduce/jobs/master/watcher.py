@@ -21,9 +21,9 @@ from typing import Protocol
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, NotListening
-from map_reduce.jobs.effects import FetchBlock, Steps, ThreadGroup, send_end_job
+from map_reduce.jobs.effects import FetchBlock, Steps, ThreadGroup
 from map_reduce.jobs.history.entries import entry_from_record
-from map_reduce.jobs.master.context import MasterContext
+from map_reduce.jobs.master.context import MasterContext, send_end_job
 from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.jobs.master.journal import WITHIN_S
 from map_reduce.jobs.master.master import reported_job_id
