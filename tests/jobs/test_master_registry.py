@@ -16,6 +16,7 @@ from map_reduce.jobs.master.orders import Orders
 from map_reduce.jobs.scheduling.effects import Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
 from map_reduce.jobs.scheduling.stored import shard_labels
+from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     OVER,
     AdoptJob,
@@ -29,6 +30,8 @@ from map_reduce.messages import (
     No,
     Queued,
     ReleaseJob,
+    Stage,
+    StagePlan,
     StopAttempt,
     TaskRules,
 )
@@ -40,6 +43,7 @@ from map_reduce.testing.virtual_cluster.world import SECOND_US
 NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ttl_s", [0.0, 60.0])
 def test_results_are_kept_for_their_time_and_no_longer(ttl_s: float) -> None:
     run = run_of(rules=TaskRules(result_ttl_s=ttl_s))
@@ -155,6 +159,7 @@ def test_a_node_that_leaves_hands_its_jobs_over() -> None:
     assert masters == [first.member, None]
 
 
+@pytest.mark.long
 def test_a_master_logs_once_which_nodes_it_waits_for_and_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -251,6 +256,22 @@ def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> Non
     assert received == [event]
 
 
+@pytest.mark.parametrize(("is_hidden", "shown"), [(False, "stage 2, map"), (True, "map")])
+def test_an_order_has_the_rules_and_the_label_of_its_stage(is_hidden: bool, shown: str) -> None:
+    sent: list[Any] = []
+    post: Any = SimpleNamespace(put=lambda node, key, order, answered: sent.append(order))
+    rules = TaskRules(gpus_per_worker=2, avoided_nodes=(NODE,))
+    spec: Any = SimpleNamespace(rules=rules, functions=Functions(b"", None, b""))
+    plan = StagePlan((Stage("a", ()), Stage("b", ())), (), 1, is_hidden)
+    start = Start(NODE, AttemptId("job", "map", 0, 0, stage=2), CheckWork(), careful=False)
+    orders = Orders(post, Address("me", 1), spec, 3, 60.0, sent.append)
+    orders.start(start, StageTasks(2, label=plan.label(2)))
+    [order] = sent
+    assert order.rules == TaskRules(timeout_s=60.0, gpus_per_worker=2)
+    assert str(order.shown_attempt) == f"{shown} task 0, attempt 1"
+
+
+@pytest.mark.long
 def test_a_master_that_cannot_write_forgets_a_released_job() -> None:
     run = run_of(1000)
     after(run, 1)

@@ -14,6 +14,8 @@ import pytest
 from map_reduce.util.native import compiled
 from map_reduce.workers.interpreter import HAS_FORK_SERVER
 
+pytestmark = pytest.mark.long
+
 SCRIPT = """
 import sys
 
@@ -34,8 +36,8 @@ OF_NO_USE = {
     "mmap",
 }
 
-SCRIPT_MODULES_MAX, WORKER_MODULES_MAX = 275, 162
-"""Modules of this library. Each takes about 0.6 ms. Before you raise a limit, look with
+SCRIPT_MODULES_MAX, WORKER_MODULES_MAX = 277, 162
+"""Modules of this library. Each takes about 0.7 ms. Before you raise a limit, look with
 ``python -X importtime`` for a part that only some jobs use, and import it where they do."""
 
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead

@@ -18,6 +18,8 @@ from hypothesis import strategies as st
 from map_reduce.testing import ChaosCluster, run_under_chaos, sequential
 from map_reduce.testing import sequential as reference
 
+pytestmark = pytest.mark.long
+
 PAGE = (Path(__file__).parents[2] / "docs" / "testing.md").read_text(encoding="utf-8")
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
@@ -49,6 +51,7 @@ def test_the_page_shows_what_it_says():
     assert reference.__doc__ is not None
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):

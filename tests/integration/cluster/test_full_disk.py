@@ -16,6 +16,8 @@ from map_reduce.client.submission import submit
 from map_reduce.errors import JobLostError
 from map_reduce.job import Job
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 DISK_BYTES = 400_000
 
@@ -33,6 +35,7 @@ def space(folder: Path) -> DiskSpace:
     return DiskSpace(DISK_BYTES, DISK_BYTES - sum(sizes))
 
 
+@pytest.mark.real_time("results expire after a second")
 def test_expired_results_go_first_and_a_job_that_waits_for_room_runs(tmp_path: Path) -> None:
     ring = MemoryRing(2, tmp_path)
 

@@ -21,6 +21,8 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 
+pytestmark = pytest.mark.long
+
 COMMAND = [sys.executable, "-m", "map_reduce"]
 
 
@@ -90,6 +92,7 @@ def alike(tmp_path: Path) -> Iterator[Alike]:
     nodes.kill_all()
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_all_have_died(
     alike: Alike,
 ) -> None:
@@ -136,7 +139,11 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
     def are_one_ring() -> bool:
         pause = threading.Event()
         for _ in range(500):
-            known = [node._services.ring._member._whole_ring for node in nodes if node._services]
+            known = [
+                node._parts.repair.services.ring._member._whole_ring
+                for node in nodes
+                if node._parts.repair.services
+            ]
             if known == [(node.peers.member,) for node in reversed(nodes)]:
                 return True
             pause.wait(0.01)
@@ -147,8 +154,8 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
         start(2, nodes[0].address)
         assert are_one_ring()
         for node in nodes:
-            assert node._services is not None
-            node._count_nodes(node._services)
+            assert node._parts.repair.services is not None
+            node._count_nodes(node._parts.repair.services)
         nodes.pop(0).close()
         start(1)  # by the command that has begun the ring
         assert are_one_ring()
@@ -157,7 +164,7 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
         assert are_one_ring()
         nodes.pop(0).close()
         start(1, cluster_id="another")
-        assert nodes[1]._ring.view()[1] == (nodes[1].peers.member,)
+        assert nodes[1]._parts.ring.service.view()[1] == (nodes[1].peers.member,)
     finally:
         for node in nodes:
             node.close()

@@ -26,6 +26,8 @@ from map_reduce.records.record import Birth
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
+pytestmark = pytest.mark.long
+
 ITEMS = 40
 WAIT_S = 30.0
 CLEAN_S = 90.0  # a node that a busy machine let miss a job's end hears of it when it next repairs
@@ -112,7 +114,9 @@ def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
 
 def test_nodes_forget_the_places_of_a_jobs_records_with_the_job(ring: MemoryRing) -> None:
     def all_know_all() -> bool:
-        return all(len(node._masters._context.nodes()) == len(ring.nodes) for node in ring.nodes)
+        return all(
+            len(node._parts.masters._context.nodes()) == len(ring.nodes) for node in ring.nodes
+        )
 
     await_that(all_know_all, "nodes that would tell all of a job's end")
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
@@ -151,12 +155,14 @@ def test_members_that_lost_their_memory_are_gone(monkeypatch: pytest.MonkeyPatch
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_silent_members_are_gone_when_they_have_left_the_ring(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert not seen({HERE[0]: HERE[0]}, HERE[:1], monkeypatch)
 
 
+@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.parametrize(
     "answers",
     [{HERE[0]: HERE[0]}, dict.fromkeys(HERE), {HERE[0]: Replica(HERE[0].address, 9)}],
