@@ -719,6 +719,7 @@ def test_freed_memory_is_used_again_without_the_system():
 @pytest.mark.skipif(
     not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="this system has no huge pages"
 )
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="Python asks for huge pages by itself")
 def test_small_objects_are_on_huge_pages_and_their_memory_is_given_back():
     program = """if True:
         from map_reduce.util.native import compiled
