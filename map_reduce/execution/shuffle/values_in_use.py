@@ -158,7 +158,9 @@ def _without_constants(values: Collection[Any]) -> list[Any]:
 def _is_constant(kind: Any) -> bool:
     """Whether objects of this type never change, as numbers and dates, or are pickled by name."""
     is_scalar = not kind.__flags__ & _HAS_REFERENCES and kind.__hash__ is not None
-    return is_scalar or issubclass(kind, _CONSTANTS)
+    # On newer versions of Python, a Decimal has a reference: to its class.
+    is_decimal = (kind.__module__, kind.__qualname__) == ("decimal", "Decimal")
+    return is_scalar or is_decimal or issubclass(kind, _CONSTANTS)
 
 
 @lru_cache(maxsize=1024)
