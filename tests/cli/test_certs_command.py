@@ -201,6 +201,7 @@ def test_without_the_cryptography_package(
 ) -> None:
     run("init")
     monkeypatch.setitem(sys.modules, "cryptography", None)
+    monkeypatch.delattr("map_reduce.transport.authority")
     monkeypatch.delitem(sys.modules, "map_reduce.transport.authority")
     monkeypatch.delitem(sys.modules, "map_reduce.transport.certificates")
     assert "pip install cryptography" in run("issue", "n1", "--host", "::1", status=2)
