@@ -29,6 +29,8 @@ from map_reduce.messages import Failed, MapWork, Skipping, WholeWork
 from map_reduce.util import native
 from map_reduce.util.ordering import in_order
 
+pytestmark = pytest.mark.long
+
 JOBS = 600
 
 SMALL = {

@@ -18,6 +18,8 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 
+pytestmark = pytest.mark.long
+
 HERE = r"at test_pipeline_errors\.py:\d+"
 
 

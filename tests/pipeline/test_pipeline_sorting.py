@@ -8,6 +8,8 @@ import pytest
 
 from map_reduce.errors import BadKeyError
 
+pytestmark = pytest.mark.long
+
 
 class Version:
     """It has an order, but only the default hash and equality."""

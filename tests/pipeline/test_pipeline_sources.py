@@ -11,6 +11,8 @@ import pytest
 from map_reduce import Csv, Files, JsonLines, Parquet, WholeFiles, origin, reducers
 from map_reduce.errors import InputError, InputMissingError, InputTypeError
 
+pytestmark = pytest.mark.long
+
 ROWS = [{"k": "1", "v": "a"}, {"k": "2", "v": "b"}]
 
 

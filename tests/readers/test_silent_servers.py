@@ -24,6 +24,8 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.messages import FileText, TextFormat
 from map_reduce.readers.storage import connections, remote, time_limits
 
+pytestmark = pytest.mark.long
+
 TEXT = b"one\ntwo\n"
 
 

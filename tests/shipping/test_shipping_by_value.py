@@ -16,6 +16,8 @@ import pytest
 
 import map_reduce
 
+pytestmark = pytest.mark.long
+
 FILES = {
     "helpers.py": """
 import functools

@@ -289,6 +289,7 @@ JOBS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.long
 @given(st.integers(1, 4), st.booleans(), st.lists(JOBS, min_size=1, max_size=8))
 def test_every_new_job_begins_in_time_and_no_limit_is_exceeded(slots, has_memory, jobs):
     node = Node(slots, gpus=2, has_memory=has_memory)

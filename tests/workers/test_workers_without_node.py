@@ -14,6 +14,8 @@ import psutil
 import pytest
 from worker_orders import Gate, is_alive, wait_for, wait_until_gone, workers_of
 
+pytestmark = pytest.mark.long
+
 NODE_PROGRAM = Path(__file__).with_name("miniature_node.py")
 
 
