@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening, Unreachable
-from map_reduce.jobs.effects import END_JOB_TRIES, send_end_job
+from map_reduce.jobs.master.context import END_JOB_TRIES, send_end_job
 from map_reduce.messages import Done, EndJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.driver import ThreadDriver
