@@ -1,37 +1,9 @@
 /* See dicts.h. */
 
 #include "dicts.h"
-#include "keys.h"
-#include "table.h"
 #ifdef __linux__
 #include <sys/mman.h>
 #include <unistd.h>
-#endif
-
-#if PY_VERSION_HEX >= 0x030B0000 && PY_VERSION_HEX < 0x030F0000 && !defined(Py_GIL_DISABLED)
-/* How a dict's table begins in these versions (pycore_dict.h). Places are only fetched, never read or written. */
-typedef struct {
-    Py_ssize_t references;
-    uint8_t log2_places, log2_bytes, kind;
-    uint32_t version;
-    Py_ssize_t usable, entries;
-    char places[];
-} DictTable;
-
-static void
-fetch_place(PyObject *dict, PyObject *key)
-{
-    if (PyUnicode_CheckExact(key) || is_plain_key(key)) { /* their hashes are cheap or kept, and cannot fail */
-        const DictTable *table = (const DictTable *)((PyDictObject *)dict)->ma_keys;
-        size_t place = (size_t)PyObject_Hash(key) & (((size_t)1 << table->log2_places) - 1);
-        __builtin_prefetch(table->places + (place << (table->log2_bytes - table->log2_places)), 1);
-    }
-}
-#else
-static void
-fetch_place(PyObject *Py_UNUSED(dict), PyObject *Py_UNUSED(key))
-{
-}
 #endif
 
 #if defined(MADV_HUGEPAGE) && !defined(Py_GIL_DISABLED)
@@ -81,39 +53,24 @@ advise_tables(int Py_UNUSED(wanted))
 static int
 set_all(PyObject *dict, PyObject *const *keys, PyObject *const *values, Py_ssize_t count)
 {
-    for (Py_ssize_t first = 0; first < count; first += GROUP) {
-        Py_ssize_t last = Py_MIN(count, first + GROUP);
-        for (Py_ssize_t at = first; at < last; at++) {
-            fetch_place(dict, keys[at]);
-        }
-        for (Py_ssize_t at = first; at < last; at++) {
-            if (PyDict_SetItem(dict, keys[at], values[at]) < 0) {
-                return -1;
-            }
+    for (Py_ssize_t at = 0; at < count; at++) {
+        if (PyDict_SetItem(dict, keys[at], values[at]) < 0) {
+            return -1;
         }
     }
     return 1;
 }
 
-/* The next group of keys with their ints. -1: an exception. */
+/* Insert the next key with its int. -1: an exception. */
 static int
-take_group(PyObject *dict, Lists *lists, SharedTexts *texts)
+take_pair(PyObject *dict, Lists *lists, SharedTexts *texts)
 {
-    PyObject *keys[GROUP], *values[GROUP];
-    int count = 0, taken = 1;
-    for (; taken > 0 && count < GROUP && lists->count; count++, lists->count--) {
-        keys[count] = read_item(&lists->key, texts);
-        values[count] = keys[count] == NULL ? NULL : PyLong_FromLongLong(next_value(lists));
-        taken = values[count] == NULL ? -1 : 1;
-    }
-    if (taken > 0) {
-        taken = set_all(dict, keys, values, count);
-    }
-    while (count--) {
-        Py_XDECREF(keys[count]);
-        Py_XDECREF(values[count]);
-    }
-    return taken;
+    PyObject *key = read_item(&lists->key, texts);
+    PyObject *value = key == NULL ? NULL : PyLong_FromLongLong(next_value(lists));
+    int failed = value == NULL || PyDict_SetItem(dict, key, value) < 0;
+    Py_XDECREF(key);
+    Py_XDECREF(value);
+    return failed ? -1 : 1;
 }
 
 /* Insert keys with values of any other type; returns as take_pickle. */
@@ -144,8 +101,8 @@ take_pickle(PyObject *dict, const char **data, const char *end, SharedTexts *tex
     advise_tables(1);
     if (has_lists(*data, end, 0, &lists)) {
         *data = lists.end;
-        while (taken > 0 && lists.count) {
-            taken = take_group(dict, &lists, texts);
+        for (; taken > 0 && lists.count; lists.count--) {
+            taken = take_pair(dict, &lists, texts);
         }
     }
     else {

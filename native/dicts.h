@@ -1,8 +1,7 @@
 /* Filling a dict of Python's with the results of a job.
  *
- * A large dict does not fit into the processor's cache, and each new key would wait for memory. So keys are made a
- * group at a time, and their places in the dict are fetched together, as in table.h. And when the dict grows, its
- * new table is put on huge pages. Both are only hints: all that changes the dict is PyDict_SetItem.
+ * If the dict grows large, its new table is put on huge pages, which the system provides faster. That is only a hint:
+ * all that changes the dict is PyDict_SetItem.
  */
 
 #ifndef MAP_REDUCE_DICTS_H

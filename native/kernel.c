@@ -25,8 +25,8 @@
 #include "scan_text.h"
 #include "table_type.h"
 
-/* Increase this when the arguments or results of a function change; util/native.py accepts no other version. */
-#define VERSION 18
+/* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
+#define VERSION 19
 
 static PyMethodDef scanners[] = {
     {"scan_lines", scan_lines, METH_VARARGS, NULL},
