@@ -168,7 +168,7 @@ class ContainerRing:
         self.cluster.start(nodes, "--no-remove")
         try:
             self.nodes = [self.cluster.inspect(name) for name in self.cluster.containers()]
-            self._access = self.cluster.access(self.addresses)
+            self._session = self.cluster.access(self.addresses)
             self.undisturbed_s = self.job(inside=False)
         except BaseException:
             self.cluster.end()
@@ -179,7 +179,7 @@ class ContainerRing:
         return [node.address for node in self.nodes]
 
     def end(self) -> None:
-        self._access.close()
+        self._session.close()
         self.cluster.end()
 
     def logs(self) -> str:
@@ -310,7 +310,7 @@ class ContainerRing:
         statuses = {}
         for container in self.nodes:
             with contextlib.suppress(ClusterError):
-                statuses[container] = self._access.peers.request(
+                statuses[container] = self._session.peers.request(
                     container.address, GetNode(), NodeStatus
                 )
         return statuses

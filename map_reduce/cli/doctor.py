@@ -175,8 +175,8 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
             yield CheckResult("map-reduce cluster --nodes 3 --detach")
             return
         report = ring_report(address, certs)
-        with open_cluster(address, certs) as access:
-            packages = compare_environments(access, [*report.nodes])
+        with open_cluster(address, certs) as session:
+            packages = compare_environments(session, [*report.nodes])
     except NoNodeError as error:
         advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
         yield CheckResult(str(error), EXIT_STATUSES["ring"], "" if error.untrusted else advice)

@@ -91,10 +91,10 @@ def accept(address: str | None, certs: Path | None) -> str:
         NoNodeError: no node answers.
         Refused: the cluster uses certificates, and this is not a node's.
     """
-    with open_cluster(address, certs) as access:
-        members = access.members()
+    with open_cluster(address, certs) as session:
+        members = session.members()
         for member in members:
-            send_admin_request(access, member, AcceptNodes(), "ring --accept")
+            send_admin_request(session, member, AcceptNodes(), "ring --accept")
     nodes = f"{len(members)} node{'s' if len(members) != 1 else ''}"
     return f"the cluster now counts as complete with {nodes}"
 
@@ -130,23 +130,23 @@ def ping(
 
 
 def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
-    access = open_cluster(address, certs, PING_S_MAX)
+    session = open_cluster(address, certs, PING_S_MAX)
     try:
         if alive:
             return f"{address} answers", []
         node = Address.parse(address)
-        node_status = access.peers.request(node, GetNode(), NodeStatus)
+        node_status = session.peers.request(node, GetNode(), NodeStatus)
         findings = worst_first(
             Finding.of_problem(problem, address) for problem in node_status.problems
         )
         if findings and findings[0].word == "ring":
             return f"{address} answers", findings
         target = FindSuccessor(identifier_bytes(node_status.member.identifier))
-        route = access.peers.request(node, target, Route)
+        route = session.peers.request(node, target, Route)
     except ClusterError as error:
         raise Unreachable(f"{address} answers, but is not in a ring: {error}") from error
     finally:
-        access.close()
+        session.close()
     if not route.owns:
         raise Unreachable(f"{address} has not finished joining its ring")
     others = len(route.members) - 1

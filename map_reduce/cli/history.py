@@ -36,8 +36,8 @@ def list_jobs(options: argparse.Namespace) -> int:
 def show_job(options: argparse.Namespace) -> int:
     """Print the problems of the cluster, and everything that is known about a job."""
 
-    def print_problems(access: Session) -> None:
-        if not options.json and not (health := check_health(access)).healthy:
+    def print_problems(session: Session) -> None:
+        if not options.json and not (health := check_health(session)).healthy:
             print(health, end="\n\n", flush=True)
 
     record = find_job_record(options.address, options.certs_folder, options.job, print_problems)

@@ -79,9 +79,9 @@ def _open_job(
 
     Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids match.
     """
-    with open_cluster(address, certs) as access:
-        source = JobPoller(access, find_job(access, id_prefix), None)
-        yield access, source, source.status()
+    with open_cluster(address, certs) as session:
+        source = JobPoller(session, find_job(session, id_prefix), None)
+        yield session, source, source.status()
 
 
 def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
@@ -91,7 +91,7 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
         ClusterError: the job has not ended after 5 seconds; the message says why, if known.
         NoNodeError, JobLostError, ConfigError: the job was not found.
     """
-    with _open_job(address, certs, id_prefix) as (access, source, status):
+    with _open_job(address, certs, id_prefix) as (session, source, status):
         if status.progress.phase in ENDED:
             return f"{_job_label(status)} had already ended: it is {status.progress.phase}"
         source.send(CancelJob(status.job_id))
@@ -106,7 +106,7 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
                 return f"{_job_label(status)} is {status.progress.phase}"
             pause.wait(POLL_S)
         nodes = format_missing_nodes(
-            status.waiting_for, [str(member) for member in access.last_members]
+            status.waiting_for, [str(member) for member in session.last_members]
         )
         reason = f"; it will end when enough of its nodes are back: it waits for {nodes}" * bool(
             nodes
@@ -149,17 +149,17 @@ def _open_results(
     Raises as :func:`_cancel`, and ConfigError if the cluster runs another minor version of Python,
     because results are pickled.
     """
-    with _open_job(address, certs, id_prefix) as (access, _, status):
-        if access.python != PYTHON:
+    with _open_job(address, certs, id_prefix) as (session, _, status):
+        if session.python != PYTHON:
             raise ConfigError(
-                f"the cluster runs Python {access.python}, and this is Python {PYTHON}; results "
+                f"the cluster runs Python {session.python}, and this is Python {PYTHON}; results "
                 "can be read only with an equal minor version"
             )
-        submitted, status = find_submitted(access, status.job_id)
+        submitted, status = find_submitted(session, status.job_id)
         handle_type = PipelineHandle if status.progress.stages else JobHandle
         job: JobHandle | PipelineHandle[Any]
-        job = attach_dataset(access, submitted, status) or handle_type(
-            access, submitted, status.name, show_progress=None
+        job = attach_dataset(session, submitted, status) or handle_type(
+            session, submitted, status.name, show_progress=None
         )
         job.hold()  # never let go, so fetching does not delete the results
         yield job

@@ -106,7 +106,7 @@ def run_job(options: argparse.Namespace) -> int:
             ReadOnce,  # late: plain jobs need no pipelines
         )
 
-        query = with_decimal_mark(server._access, options, query, files)
+        query = with_decimal_mark(server._session, options, query, files)
         source: Any = ReadOnce(files)
         results = query.apply(server.read(source, options=job_options), limits)
         if _is_preview(options, query):

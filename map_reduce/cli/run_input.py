@@ -28,7 +28,7 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
 
 
 def with_decimal_mark(
-    access: Session, options: argparse.Namespace, query: Query, files: Any
+    session: Session, options: argparse.Namespace, query: Query, files: Any
 ) -> Query:
     """Return the query with the decimal mark that a sample shows for its numbers."""
     if options.decimal or not (columns := query.number_fields):
@@ -40,7 +40,7 @@ def with_decimal_mark(
     with no_warnings():  # the job lists the files again
         described = describe_input(files, skip_unreadable=options.on_bad_record != "fail")
         assert isinstance(described, FileInput)
-        mark = recognise_mark(access, described, columns)
+        mark = recognise_mark(session, described, columns)
     return load_query(options, mark) if mark else query
 
 

@@ -174,7 +174,7 @@ def _up_text(seconds: float) -> str:
 
 def show_status(options: argparse.Namespace) -> int:
     """Print the nodes of a cluster and their jobs."""
-    with open_cluster(options.address, options.certs_folder) as access, explaining_outage(access):
-        status, health = collect_status(access), check_health(access)
+    with open_cluster(options.address, options.certs_folder) as session, explaining_outage(session):
+        status, health = collect_status(session), check_health(session)
     print(status_json(status, health) if options.json else status_text(status, health))
     return 0

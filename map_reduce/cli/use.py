@@ -45,7 +45,7 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
     while True:
         transport = PyroTransport(identity)
         try:
-            access = connect(entries, transport)
+            session = connect(entries, transport)
         except NoNodeError as error:
             transport.close()
             if time.monotonic() >= until_s:
@@ -53,11 +53,11 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
             missing = str(error)
         else:
             try:
-                members, missing = _inspect_ring(access, nodes)
+                members, missing = _inspect_ring(session, nodes)
             except ClusterError as error:
                 missing = str(error)
             finally:
-                access.close()
+                session.close()
             if not missing:
                 break
         if time.monotonic() >= until_s:
@@ -66,20 +66,20 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
     path = cluster_file_path()
     folder = "" if certs is None else str(certs.resolve())
     node_addresses = tuple(str(member.address) for member in members)
-    write_cluster_file(ClusterFile(access.cluster_id, node_addresses, 0, "", folder, source), path)
+    write_cluster_file(ClusterFile(session.cluster_id, node_addresses, 0, "", folder, source), path)
     return f"ServerInterface() finds the ring of {len(members)} nodes through {path}"
 
 
-def _inspect_ring(access: Session, nodes: int | None) -> tuple[Sequence[Member], str]:
+def _inspect_ring(session: Session, nodes: int | None) -> tuple[Sequence[Member], str]:
     """Return the ring's members, and what is missing until it is whole and has ``nodes`` nodes.
 
     With ``nodes``, each member of the result has answered itself: what a single node knows of the
     ring can be older.
     """
-    members = access.members()
+    members = session.members()
     if nodes is None:
         return members, ""
-    report = collect_ring_report(access, [member.address for member in members])
+    report = collect_ring_report(session, [member.address for member in members])
     if (size := len(report.census.places)) != nodes:
         return members, f"it has {size} of {nodes} nodes"
     return [place.member for place in report.census.places], "; ".join(

@@ -33,7 +33,7 @@ POLL_S_MAX = 0.25
 READ_S_MAX = 2.0
 
 
-def await_acceptance(access: Session, birth: Birth, owner: Member | None) -> bool:
+def await_acceptance(session: Session, birth: Birth, owner: Member | None) -> bool:
     """Wait until a job's record was written.
 
     Args:
@@ -46,13 +46,13 @@ def await_acceptance(access: Session, birth: Birth, owner: Member | None) -> boo
         ClusterError: after 60 seconds neither is certain.
     """
     deadline_s = time.monotonic() + ACCEPT_S_MAX
-    poller = JobPoller(access, birth.name, owner)
-    with access.hearing(birth.name) as hearing:
-        return _poll_until_accepted(access, birth, poller, hearing, deadline_s)
+    poller = JobPoller(session, birth.name, owner)
+    with session.hearing(birth.name) as hearing:
+        return _poll_until_accepted(session, birth, poller, hearing, deadline_s)
 
 
 def _poll_until_accepted(
-    access: Session, birth: Birth, poller: JobPoller, waiter: ChangeWaiter, deadline_s: float
+    session: Session, birth: Birth, poller: JobPoller, waiter: ChangeWaiter, deadline_s: float
 ) -> bool:
     wait_s = POLL_S
     while True:
@@ -62,9 +62,9 @@ def _poll_until_accepted(
         if waiter.was_held:
             wait_s = POLL_S_MAX
         if wait_s >= POLL_S_MAX:
-            if _is_written(access, birth.record()):
+            if _is_written(session, birth.record()):
                 return True
-            gone = find_lost_members(access, birth)
+            gone = find_lost_members(session, birth)
             if not may_become_quorum(gone, (birth.members,)):
                 log.warning(
                     "job %s: before it began, it lost the nodes %s",
@@ -82,12 +82,12 @@ def _poll_until_accepted(
         wait_s = min(2 * wait_s, POLL_S_MAX)
 
 
-def find_lost_members(access: Session, birth: Birth) -> tuple[Replica, ...]:
+def find_lost_members(session: Session, birth: Birth) -> tuple[Replica, ...]:
     """Return the first members that have lost their memory, or are silent and have left the
     ring."""
-    replies = access.records.probe_replicas(birth.members)
+    replies = session.records.probe_replicas(birth.members)
     silent = [member for member in birth.members if member not in replies]
-    in_ring = {member.address for member in access.members()} if silent else set()
+    in_ring = {member.address for member in session.members()} if silent else set()
     return tuple(
         member
         for member in birth.members
@@ -104,9 +104,9 @@ def _has_master(poller: JobPoller, hold_s: float) -> bool:
         return False
 
 
-def _is_written(access: Session, record: Record) -> bool:
+def _is_written(session: Session, record: Record) -> bool:
     try:
-        state = access.records.read(record, within_s=READ_S_MAX)
+        state = session.records.read(record, within_s=READ_S_MAX)
     except ClusterError as error:
         log.info("not accepted yet: %s", error)
         return False

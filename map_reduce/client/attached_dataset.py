@@ -30,13 +30,13 @@ class AttachedDataset(JobHandle[Any, Any]):
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         submitted: SubmittedJob,
         name: str,
         splits: tuple[Split, ...] | None,
         keeper: object,
     ) -> None:
-        super().__init__(access, submitted, name, show_progress=False, keeper=keeper)
+        super().__init__(session, submitted, name, show_progress=False, keeper=keeper)
         self.size_bytes = sum(map(get_split_bytes, splits or ()))
         self._splits = splits
 
@@ -67,7 +67,7 @@ class AttachedDataset(JobHandle[Any, Any]):
 
 
 def attach_dataset(
-    access: Session, submitted: SubmittedJob, status: JobStatus, keeper: object = None
+    session: Session, submitted: SubmittedJob, status: JobStatus, keeper: object = None
 ) -> AttachedDataset | None:
     """Return the handle if the job is a dataset. Raises ClusterError."""
     progress = status.progress
@@ -78,7 +78,7 @@ def attach_dataset(
         is_dataset = progress.phase == "done"
     else:
         try:
-            spec = decode_specification(access.blocks.get(status.spec))
+            spec = decode_specification(session.blocks.get(status.spec))
         except BlockMissingError:
             if progress.phase == "done":
                 raise
@@ -86,4 +86,4 @@ def attach_dataset(
         splits, pickled = spec.dataset, spec.functions.inline
         is_earlier = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
         is_dataset = splits is not None or is_earlier
-    return AttachedDataset(access, submitted, status.name, splits, keeper) if is_dataset else None
+    return AttachedDataset(session, submitted, status.name, splits, keeper) if is_dataset else None

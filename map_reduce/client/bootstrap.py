@@ -35,28 +35,28 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         from map_reduce.errors import ConfigError, NoNodeError
 
         try:
-            access = _connect(found, address, certs)
+            session = _connect(found, address, certs)
         except NoNodeError as error:
             if found.binding or (error.untrusted and (certs or found.certs_folder)):
                 raise  # with expired certificates, for example, the cluster is still there
             ignored = f"; {found.source} names a cluster, but none of its nodes answers"
             ignored += f" ({error})" if error.untrusted else ""
         else:
-            if access.python == PYTHON:
-                return access, f"using the cluster at {found.addresses[0]} ({found.source})"
-            access.close()
-            mismatch = f"Python {access.python}, and this is Python {PYTHON}"
+            if session.python == PYTHON:
+                return session, f"using the cluster at {found.addresses[0]} ({found.source})"
+            session.close()
+            mismatch = f"Python {session.python}, and this is Python {PYTHON}"
             if found.binding:
                 raise ConfigError(
                     f"the cluster at {found.addresses[0]} ({found.source}) runs {mismatch}; "
                     "functions can be sent only between equal minor versions. Run this program "
-                    f"with Python {access.python}, or start a cluster with this Python: "
+                    f"with Python {session.python}, or start a cluster with this Python: "
                     "map-reduce cluster"
                 )
             ignored = f"; {found.source} names a cluster that runs {mismatch}"
-    access, slots = _start_embedded(slots)
+    session, slots = _start_embedded(slots)
     workers = f"{slots} worker{'s' if slots > 1 else ''}"
-    return access, f"no cluster, so this process runs its own node with {workers}{ignored}"
+    return session, f"no cluster, so this process runs its own node with {workers}{ignored}"
 
 
 def _start_embedded(slots: int | None) -> tuple[Session, int]:
@@ -73,17 +73,17 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
             config = NodeConfig.from_environment()
             if slots is not None:
                 config = replace(config, slots=slots)
-            access = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
+            session = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
             try:
                 _import_for_first_job()
             except BaseException:
-                access.close()
+                session.close()
                 raise
     except BaseException:  # Ctrl-C, too, must not leave worker processes behind
         if interpreter is not None:
             interpreter.end()
         raise
-    return access, config.slots
+    return session, config.slots
 
 
 def is_of_an_engine(address: str) -> bool:
@@ -128,7 +128,7 @@ def _connect(found: ClusterLocation, address: str | None, certs: str | Path | No
         from map_reduce.session.cluster import connect_to_location
 
         packing = bool(NodeConfig.from_environment().compression)
-        access = connect_to_location(found, address, certs, packing=packing)
+        session = connect_to_location(found, address, certs, packing=packing)
     with contextlib.suppress(ClusterError):
-        access.members()  # learns the other nodes, in case this one dies
-    return access
+        session.members()  # learns the other nodes, in case this one dies
+    return session

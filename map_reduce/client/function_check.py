@@ -60,7 +60,7 @@ class FunctionCheck:
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         job_id: str,
         functions: Functions,
         options: Options,
@@ -68,7 +68,7 @@ class FunctionCheck:
     ) -> None:
         self._avoided = avoided
         self._options = options
-        self._access = access
+        self._session = session
         self._job_id = job_id
         self._functions = functions
         self._numbers = itertools.count()
@@ -133,9 +133,9 @@ class FunctionCheck:
         return None
 
     def _choose_nodes(self, position: Identifier) -> list[Member]:
-        near = self._access.with_retries(partial(self._access.locate, position))
+        near = self._session.with_retries(partial(self._session.locate, position))
         return [member for member in near if member not in self._avoided] or [
-            member for member in self._access.last_members if member not in self._avoided
+            member for member in self._session.last_members if member not in self._avoided
         ]
 
     def _run_on(
@@ -145,8 +145,8 @@ class FunctionCheck:
         message = CheckFunctions(
             check_id, self._functions, sample, self._options.workers_per_node or 0
         )
-        self._access.peers.request(member.address, message, Done)
-        with self._access.hearing(check_id) as waiter:
+        self._session.peers.request(member.address, message, Done)
+        with self._session.hearing(check_id) as waiter:
             verdict = self._await_verdict(member, check_id, waiter, deadline_s)
         if verdict.failure is not None:
             raise to_exception(verdict.failure)
@@ -158,7 +158,7 @@ class FunctionCheck:
         pause_s = CHECK_POLL_S_MIN
         while (left_s := deadline_s - time.monotonic()) > 0:
             message = GetCheck(check_id, waiter.listen(min(left_s, HOLD_S_MAX)))
-            verdict = self._access.peers.request(member.address, message, CheckVerdict)
+            verdict = self._session.peers.request(member.address, message, CheckVerdict)
             if verdict.ready:
                 return verdict
             waiter.pause(pause_s, max(0.0, deadline_s - time.monotonic()))

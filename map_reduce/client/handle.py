@@ -197,7 +197,7 @@ class JobHandle(JobControl, Generic[K, V]):
         if status is not None and saved_as:
             self._reader.check_files_match(status, format, by_key=by is not None)
             parts = self._reader.parts(status)
-            files = save.save_task_files(parts, destination, saved_as, self._access, header)
+            files = save.save_task_files(parts, destination, saved_as, self._session, header)
         else:
             batches = self._batches_by_part(status)
             files = save.save(batches, destination, format or "jsonl", by, header)

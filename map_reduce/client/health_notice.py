@@ -17,40 +17,40 @@ if TYPE_CHECKING:
     from map_reduce.client.cluster import findings
 
 
-def tell_first_problems(access: Session) -> None:
+def tell_first_problems(session: Session) -> None:
     """Tell the problems of a cluster that a script has just connected to.
 
     A job that follows at once uses the same answers. A large or slow ring is asked only for the
     first job.
     """
-    if 0 < len(access.last_members) <= LISTED_MAX:
-        access.ask_nodes(access.last_members)
-        tell_new_problems(access)
-    elif not access.last_members and not access.peers.silences:  # the node is in no ring
+    if 0 < len(session.last_members) <= LISTED_MAX:
+        session.ask_nodes(session.last_members)
+        tell_new_problems(session)
+    elif not session.last_members and not session.peers.silences:  # the node is in no ring
         from map_reduce.client.cluster import health
 
-        _tell_once(access, health.check_health(access).problems)
+        _tell_once(session, health.check_health(session).problems)
 
 
-def tell_new_problems(access: Session) -> None:
+def tell_new_problems(session: Session) -> None:
     """Tell the problems that the nodes had when they were last asked."""
-    if not access.is_quiet and (access.ill_nodes or access.dead_nodes):
+    if not session.is_quiet and (session.ill_nodes or session.dead_nodes):
         from map_reduce.client.cluster import findings
         from map_reduce.ring import census
 
         dead = [
             census.SilentMember(member, str(error), isinstance(error, NotTrusted))
-            for member, error in access.dead_nodes.items()
+            for member, error in session.dead_nodes.items()
         ]
-        _tell_once(access, findings.diagnose_nodes(access.ill_nodes, dead))
+        _tell_once(session, findings.diagnose_nodes(session.ill_nodes, dead))
 
 
-def _tell_once(access: Session, problems: Iterable[findings.Finding]) -> None:
+def _tell_once(session: Session, problems: Iterable[findings.Finding]) -> None:
     new = []
     for problem in problems:
         subject = f"{problem.word}: {sorted(problem.nodes)}"  # the text has figures that change
-        if subject not in access.notices:
-            access.notices.add(subject)
+        if subject not in session.notices:
+            session.notices.add(subject)
             new.append(problem)
     if sys.stderr is not None:
         from map_reduce.client.cluster import findings

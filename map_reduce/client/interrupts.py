@@ -52,7 +52,7 @@ class StartedJob(NamedJob, Protocol):
 
 
 def handle_interrupt(
-    access: Session, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
+    session: Session, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
 ) -> None:
     """Handle an interrupt once, and tell the user on standard error.
 
@@ -63,10 +63,10 @@ def handle_interrupt(
     if getattr(interrupt, HANDLED_MARK, False):
         return
     setattr(interrupt, HANDLED_MARK, True)
-    if access.is_embedded:
-        run_uninterrupted(partial(_cancel_all, access, fallback))
+    if session.is_embedded:
+        run_uninterrupted(partial(_cancel_all, session, fallback))
     elif running:
-        print_notice(_format_still_running(access, running))
+        print_notice(_format_still_running(session, running))
     elif fallback:
         print_notice(fallback)
 
@@ -78,13 +78,13 @@ def run_uninterrupted(action: Callable[[], None]) -> None:
     thread.join()
 
 
-def _cancel_all(access: Session, fallback: str) -> None:
+def _cancel_all(session: Session, fallback: str) -> None:
     """Cancel all jobs of the node in this process, so that the next job has all its workers."""
     cancelled = []
     try:
-        for job in list_cluster_jobs(access, patient=False):
+        for job in list_cluster_jobs(session, patient=False):
             if job.phase not in ENDED:
-                JobPoller(access, job.id, None).send(CancelJob(job.id))
+                JobPoller(session, job.id, None).send(CancelJob(job.id))
                 cancelled.append(job)
     except ClusterError as error:  # the node was closed meanwhile, and its jobs ended
         fallback = f"interrupted; the node in this process has ended with its jobs ({error})"
@@ -95,10 +95,10 @@ def _cancel_all(access: Session, fallback: str) -> None:
         print_notice(fallback)
 
 
-def _format_still_running(access: Session, running: Sequence[NamedJob]) -> str:
+def _format_still_running(session: Session, running: Sequence[NamedJob]) -> str:
     """Say that these jobs go on, and give the commands for them."""
     job_id = short_id(running[0].id)
-    flags = access.flags
+    flags = session.flags
     verb = "is" if len(running) == 1 else "are"
     return (
         f"interrupted; {_format_jobs(running)} {verb} still running:\n"

@@ -77,7 +77,7 @@ class JobControl(StoredInput):
         super().__init__()
         self.id = submitted.job_id
         self.name = name
-        self._access = access
+        self._session = access
         self._monitor = JobMonitor(
             access, submitted, name, show_progress=show_progress, began_s=began_s, inputs=reads
         )
@@ -185,7 +185,7 @@ class JobControl(StoredInput):
                 tally = self._await_success(start_s, timeout_s, warns=False).tally
                 if tally.records_skipped or tally.keys_skipped:
                     self._check_not_released()
-                self._bad_records = left_out.BadRecords(self._access, tally)
+                self._bad_records = left_out.BadRecords(self._session, tally)
             return self._bad_records
 
     def save_bad_records(self, path: str | os.PathLike[str], timeout_s: float | None = None) -> int:
@@ -209,7 +209,7 @@ class JobControl(StoredInput):
 
         status = self._monitor.status(tally=True)
         time_s = self._monitor.timer.duration_s(status.progress)
-        return explain.JobReport.of(status, replicas=self._access.cluster.replicas, time_s=time_s)
+        return explain.JobReport.of(status, replicas=self._session.cluster.replicas, time_s=time_s)
 
     def explain(self) -> Explanation:
         """How the job was cut, how much data it has moved, and how evenly. ``print`` it.
@@ -236,8 +236,8 @@ class JobControl(StoredInput):
         """
         from map_reduce.client.history import logs
 
-        self._access.check_usable()
-        return logs.JobLog(self._access, self.id).fetch_new()
+        self._session.check_usable()
+        return logs.JobLog(self._session, self.id).fetch_new()
 
     def replay(self, number: int = 1, *, pdb: bool = False) -> Any:
         """Call map or reduce again in this process, with the record or key that failed.
@@ -284,7 +284,7 @@ class JobControl(StoredInput):
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
         """Write a block of :meth:`as_source` to ``path``, and return that."""
-        return fetch_result(ref, path, self._access)
+        return fetch_result(ref, path, self._session)
 
     def _delete(self) -> None:
         self._monitor.release()
@@ -316,8 +316,8 @@ class JobControl(StoredInput):
         from map_reduce.client import interrupts
 
         running = [self] if self._outlives and self.is_running else []
-        interrupts.handle_interrupt(self._access, interrupt, running)
-        if self._access.is_embedded:
+        interrupts.handle_interrupt(self._session, interrupt, running)
+        if self._session.is_embedded:
             with contextlib.suppress(MapReduceError):
                 self._monitor.wait(time.monotonic(), CANCEL_S_MAX)
                 self.release()
@@ -343,7 +343,7 @@ class JobControl(StoredInput):
             from map_reduce.client import job_warnings
 
             for subject, text in job_warnings.list_warnings(
-                self.id, status.tally, self._access.flags
+                self.id, status.tally, self._session.flags
             ):
                 if subject not in self._told:
                     self._told.add(subject)
@@ -375,7 +375,7 @@ class JobControl(StoredInput):
             from map_reduce.client.results import bad_records as left_out
 
             try:
-                self._bad_records = left_out.BadRecords(self._access, status.tally)
+                self._bad_records = left_out.BadRecords(self._session, status.tally)
             except MapReduceError as error:  # it must not cost the results; bad_records raises it
                 self._bad_records = error
 

@@ -41,7 +41,7 @@ Submit = Callable[..., SubmittedJob]
 
 
 def start_job(
-    access: Session,
+    session: Session,
     job: Job,
     data: Any,
     submit: Submit,
@@ -56,12 +56,12 @@ def start_job(
         pinned = pin_inputs(data)
         for part in pinned:
             undo.callback(part.let_go)
-        job, sources = _describe(access, job, data)
-        slots, loads = access.capacity()
-        submitted = submit(access, job, sources, slots, loads)
+        job, sources = _describe(session, job, data)
+        slots, loads = session.capacity()
+        submitted = submit(session, job, sources, slots, loads)
         undo.pop_all()
     return JobHandle(
-        access,
+        session,
         submitted,
         job.name,
         show_progress=show_progress,
@@ -73,20 +73,20 @@ def start_job(
     )
 
 
-def _describe(access: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
+def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
     """Return the job and its inputs, with what is recognised in their files."""
     sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
-    sources, function = recognise_inputs(access, sources, job.map)
+    sources, function = recognise_inputs(session, sources, job.map)
     return job if function is job.map else replace(job, map=function), sources
 
 
-def find_submitted(access: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
+def find_submitted(session: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
     """Return a job that the cluster already has, with its status.
 
     A new master knows neither the job's name nor its stages until it has read the specification,
     so this waits a moment for that.
     """
-    poller = JobPoller(access, job_id, None)
+    poller = JobPoller(session, job_id, None)
     status = poller.status()
     if status.progress.phase == "waiting" and not (status.name or status.waiting_for):
         status = poller.status(hold_s=NEW_MASTER_S_MAX, begun=False)
@@ -103,16 +103,16 @@ def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
     return Job(no_map, no_reduce, None, name or "dataset", options)
 
 
-def store_dataset(access: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
+def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
     """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
-    slots, loads = access.capacity()
-    submitted, stored = submit_dataset(access, job, describe_input(data), slots, loads)
-    handle = JobHandle(access, submitted, job.name, show_progress=False, keeper=keeper)
+    slots, loads = session.capacity()
+    submitted, stored = submit_dataset(session, job, describe_input(data), slots, loads)
+    handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
     return Dataset(handle, submitted.job_id, stored.splits, stored.contents)
 
 
 def estimate_job(
-    access: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
+    session: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
     from map_reduce.client import explain
@@ -122,9 +122,9 @@ def estimate_job(
     with contextlib.ExitStack() as cleanup:
         for part in pin_inputs(data):
             cleanup.callback(part.let_go)
-        slots, loads = access.capacity()
-        job, sources = _describe(access, job, data)
-        sample = costs.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
+        slots, loads = session.capacity()
+        job, sources = _describe(session, job, data)
+        sample = costs.sample_inputs(sources, share, slots, session.cluster.items_per_chunk)
         reuse = ""
         each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
         if job.call_policy is not None:  # its calls are cached one by one, so they are not lost
@@ -132,16 +132,16 @@ def estimate_job(
         elif job.options.cache:
             from map_reduce.client.cache import jobs as cached_jobs
 
-            job, sources = _describe(access, job, data)
-            reuse = cached_jobs.forecast_reuse(access, job, sources, slots)
+            job, sources = _describe(session, job, data)
+            reuse = cached_jobs.forecast_reuse(session, job, sources, slots)
             job = replace(job, options=replace(job.options, cache=False))
-        submitted = submit(access, job, [sample], slots, loads)
+        submitted = submit(session, job, [sample], slots, loads)
         handle = JobHandle(
-            access, submitted, job.name, show_progress=False, keeper=keeper, outlives=False
+            session, submitted, job.name, show_progress=False, keeper=keeper, outlives=False
         )
         cleanup.callback(handle.release)
         handle.wait()
-        status = JobPoller(access, handle.id, submitted.master).status(tally=True)
+        status = JobPoller(session, handle.id, submitted.master).status(tally=True)
     figures = replace(status.figures, cache=reuse)
     if job.call_policy is not None:
         records = status.progress.records

@@ -53,7 +53,7 @@ class JobMonitor:
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         submitted: SubmittedJob,
         name: str,
         *,
@@ -63,12 +63,12 @@ class JobMonitor:
     ) -> None:
         self.timer = JobTimer(began_s)
         self.is_released = False
-        self._access = access
+        self._session = session
         self._job_id = submitted.job_id
         self._name = name
         self._show_progress = show_progress
         self._inputs = list(inputs)
-        self._poller = JobPoller(access, submitted.job_id, submitted.master)
+        self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
 
     @property
@@ -86,7 +86,7 @@ class JobMonitor:
         if self.is_released:
             raise JobError(f"job {self._job_id} was released before its end")
         try:
-            self._access.check_usable()
+            self._session.check_usable()
         except ClusterError as error:
             raise JobLostError(f"job {self._job_id} cannot be watched: {error}") from error
         status = self._poller.status(first_part, tally, hold_s=hold_s)
@@ -100,7 +100,7 @@ class JobMonitor:
     def cancel(self) -> None:
         """Cancel the job, unless it is known to have ended. Raises ClusterError."""
         if self._final_status is None:
-            self._access.check_usable()
+            self._session.check_usable()
             self._poller.send(CancelJob(self._job_id))
 
     def release(self) -> None:
@@ -109,7 +109,7 @@ class JobMonitor:
         if not self.is_released:
             self.is_released = True
             with contextlib.suppress(ClusterError):
-                self._access.check_usable()
+                self._session.check_usable()
                 self._poller.release()
 
     def timeout_error(self, timeout_s: float | None) -> JobTimeoutError:
@@ -134,22 +134,22 @@ class JobMonitor:
         bar = ProgressBar(self._name, self._show_progress)
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
-        with bar, self._access.hearing(self._job_id) as waiter:
+        with bar, self._session.hearing(self._job_id) as waiter:
             while True:
                 now_s = time.monotonic()
-                hold_s_max = min(round_s_max, self._access.hold_s_max(now_s - start_s))
+                hold_s_max = min(round_s_max, self._session.hold_s_max(now_s - start_s))
                 hold_s = waiter.listen(min(hold_s_max, deadline_s - now_s))
-                silences = self._access.peers.silences
+                silences = self._session.peers.silences
                 try:
                     status = self.status(hold_s=hold_s)
                 except (ClusterError, JobLostError) as error:
                     now_s = time.monotonic()
                     lost_since_s = lost_since_s or now_s
-                    if self._access.is_closed:
+                    if self._session.is_closed:
                         raise JobLostError(self._closed_message()) from error
-                    is_silent = self._access.peers.silences > silences
+                    is_silent = self._session.peers.silences > silences
                     limit_s = CLUSTER_SILENT_S if is_silent else JOB_LOST_S
-                    if now_s - lost_since_s > limit_s or not self._access.is_open:
+                    if now_s - lost_since_s > limit_s or not self._session.is_open:
                         raise JobLostError(
                             f"job {self._job_id} could not be reached for "
                             f"{now_s - lost_since_s:.0f} s ({error})"
@@ -166,7 +166,7 @@ class JobMonitor:
                         self._warn_of_missing_nodes(status, bar)
                         blocked_since_s = math.inf  # warn only once
                     bar.show(JobProgress.of(status.progress))
-                    self._access.follow_members()
+                    self._session.follow_members()
                 now_s = time.monotonic()
                 if now_s >= deadline_s:
                     raise self.timeout_error(timeout_s)
@@ -178,12 +178,12 @@ class JobMonitor:
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
         nodes = format_missing_nodes(
-            status.waiting_for, [str(member) for member in self._access.last_members]
+            status.waiting_for, [str(member) for member in self._session.last_members]
         )
         text = (
             f"job {short_id(self._job_id)} waits for {nodes}: most nodes with its state do not "
             "answer. Start them again; if they are lost for good, delete the job: "
-            f"map-reduce release {short_id(self._job_id)}{self._access.flags}"
+            f"map-reduce release {short_id(self._job_id)}{self._session.flags}"
         )
         if bar.is_shown:
             bar.print_line(f"map-reduce: {text}")
@@ -191,7 +191,7 @@ class JobMonitor:
             log.warning("%s", text)
 
     def _closed_message(self) -> str:
-        if self._access.is_embedded:
+        if self._session.is_embedded:
             return (
                 f"job {self._job_id} ended when its ServerInterface was closed; fetch results "
                 "before that, inside the `with` block"

@@ -31,7 +31,7 @@ _said: set[tuple[str, str]] = set()
 """The warnings of this process, each with the id of its cluster."""
 
 
-def check_packages(access: Session, modules: Collection[str], policy: str) -> frozenset[Member]:
+def check_packages(session: Session, modules: Collection[str], policy: str) -> frozenset[Member]:
     """Report the differences in these top-level modules, and return the nodes to avoid.
 
     Args:
@@ -40,15 +40,15 @@ def check_packages(access: Session, modules: Collection[str], policy: str) -> fr
     Raises:
         ConfigError: there are differences, and the policy is "fail".
     """
-    members, is_strict = access.last_members, policy == "fail"
+    members, is_strict = session.last_members, policy == "fail"
     subject = members, frozenset(modules)
-    agreed, until_s = _agreed.get(access, (None, 0.0))
+    agreed, until_s = _agreed.get(session, (None, 0.0))
     if agreed == subject and time.monotonic() < until_s and not is_strict:
         return frozenset()
 
     own = find_versions(modules)
     stamps = tuple((module, stamp) for module in own if (stamp := _stamp_if_on_path(module)))
-    answers = ask_for_packages(access, members, GetPackages(tuple(sorted(modules)), stamps))
+    answers = ask_for_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
     nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
     lacking = _find_lacking(modules, own, nodes)
     avoided = _choose_avoided(lacking, nodes)
@@ -65,12 +65,14 @@ def check_packages(access: Session, modules: Collection[str], policy: str) -> fr
     borrowed = _describe_borrowed(nodes)
     if policy != "ignore":
         effect = "Tasks avoid the nodes that lack a package. " if avoided else ""
-        _warn_once(access, "the job's packages differ", differences, f"{effect}To cure this")
+        _warn_once(session, "the job's packages differ", differences, f"{effect}To cure this")
         advice = "Nodes on other machines cannot do that. For them"
-        _warn_once(access, "nodes borrow packages from your script's environment", borrowed, advice)
+        _warn_once(
+            session, "nodes borrow packages from your script's environment", borrowed, advice
+        )
 
     if not differences and not borrowed and len(answers) == len(members):
-        _agreed[access] = subject, time.monotonic() + AGREEMENT_VALID_S
+        _agreed[session] = subject, time.monotonic() + AGREEMENT_VALID_S
     if is_strict and nodes:  # the versions of a silent node are unknown
         return frozenset(members).difference(answers)
     return avoided
@@ -130,7 +132,7 @@ def _describe_borrowed(nodes: Mapping[Member, NodePackages]) -> list[str]:
     ]
 
 
-def _warn_once(access: Session, heading: str, findings: list[str], advice: str) -> None:
-    if new := [finding for finding in findings if (access.cluster_id, finding) not in _said]:
+def _warn_once(session: Session, heading: str, findings: list[str], advice: str) -> None:
+    if new := [finding for finding in findings if (session.cluster_id, finding) not in _said]:
         warn(f"{heading}: {'; '.join(new)}. {advice}, {CURE}")
-        _said.update((access.cluster_id, finding) for finding in new)
+        _said.update((session.cluster_id, finding) for finding in new)

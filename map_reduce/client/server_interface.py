@@ -104,37 +104,37 @@ class ServerInterface:
         self._progress = progress
         self._lock = threading.Lock()
         self._last: JobHandle | None = None
-        self._access, self.where = open_session(address, certs, slots)
-        self._access.is_quiet = quiet
-        if self._access.is_embedded:
+        self._session, self.where = open_session(address, certs, slots)
+        self._session.is_quiet = quiet
+        if self._session.is_embedded:
             from map_reduce.client import task_output
 
-            self._access.listen(task_output.LiveOutput(prints).show)
+            self._session.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
         self._pipeline_inputs: weakref.WeakSet[Dataset] = weakref.WeakSet()
-        self._at_exit = partial(_at_exit, self._access, self._started, self._pipeline_inputs)
+        self._at_exit = partial(_at_exit, self._session, self._started, self._pipeline_inputs)
         atexit.register(self._at_exit)
         # Any thread can run the garbage collector, even one of the node's own, so the session is
         # closed in a new thread.
-        self._finalizer = weakref.finalize(self, _close_in_a_thread, self._access, self._at_exit)
+        self._finalizer = weakref.finalize(self, _close_in_a_thread, self._session, self._at_exit)
         self._finalizer.atexit = False
         if not quiet and sys.stderr is not None:
             print(f"map-reduce: {self.where}", file=sys.stderr)
-            if not self._access.is_embedded:
+            if not self._session.is_embedded:
                 from map_reduce.client import health_notice
 
-                health_notice.tell_first_problems(self._access)
+                health_notice.tell_first_problems(self._session)
 
     @property
     def is_embedded(self) -> bool:
         """Whether this process runs a node of its own, which ends with it."""
-        return self._access.is_embedded
+        return self._session.is_embedded
 
     @property
     def runs_here(self) -> bool:
         """Whether tasks run on this machine, as this user, and so can open the same files."""
-        return self._access.is_private
+        return self._session.is_private
 
     # Type checkers take the first of these signatures that fits, so their order matters.
     @overload
@@ -226,10 +226,10 @@ class ServerInterface:
 
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
-        self._access.check_usable()
+        self._session.check_usable()
         with one_run(), self._reporting_interrupt("the job was not started"):
             started = launch.start_job(
-                self._access,
+                self._session,
                 job,
                 data,
                 _choose_submit(job),
@@ -301,9 +301,9 @@ class ServerInterface:
     def _store_dataset(self, job: job_api.Job, data: Any) -> Dataset:
         from map_reduce.client import launch
 
-        self._access.check_usable()
+        self._session.check_usable()
         with one_run(), self._reporting_interrupt("the dataset was not stored"):
-            return launch.store_dataset(self._access, job, data, keeper=self)
+            return launch.store_dataset(self._session, job, data, keeper=self)
 
     def explain(
         self,
@@ -340,10 +340,10 @@ class ServerInterface:
         if not 0 < sample <= 1:
             raise ConfigError(f"sample is {sample!r}; it is a share of the input, such as 0.01")
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
-        self._access.check_usable()
+        self._session.check_usable()
         with one_run(), self._reporting_interrupt("nothing runs on"):
             return launch.estimate_job(
-                self._access, job, data, sample, _choose_submit(job), keeper=self
+                self._session, job, data, sample, _choose_submit(job), keeper=self
             )
 
     def attach(self, job_id: str) -> JobHandle:
@@ -363,14 +363,16 @@ class ServerInterface:
         from map_reduce.client import attached_dataset, handle, launch
         from map_reduce.client.cluster import jobs as cluster_jobs
 
-        access = self._settled()
-        access.with_retries(access.members)
-        job_id = cluster_jobs.find_job(access, job_id)
-        submitted, status = launch.find_submitted(access, job_id)
+        session = self._settled()
+        session.with_retries(session.members)
+        job_id = cluster_jobs.find_job(session, job_id)
+        submitted, status = launch.find_submitted(session, job_id)
         if status.progress.stages:
             return cast("JobHandle", self._pipelines().attach(submitted, status.name))
-        return attached_dataset.attach_dataset(access, submitted, status, self) or handle.JobHandle(
-            access, submitted, status.name, show_progress=self._progress, keeper=self
+        return attached_dataset.attach_dataset(
+            session, submitted, status, self
+        ) or handle.JobHandle(
+            session, submitted, status.name, show_progress=self._progress, keeper=self
         )
 
     def jobs(self) -> list[JobInfo]:
@@ -389,8 +391,8 @@ class ServerInterface:
         """
         from map_reduce.client.cluster import health as cluster_health
 
-        self._access.check_usable()
-        return cluster_health.check_health(self._access)
+        self._session.check_usable()
+        return cluster_health.check_health(self._session)
 
     def dashboard(self, port: int = 0) -> str:
         """Get a link to a page about the jobs and nodes. This program serves it until it ends.
@@ -403,12 +405,12 @@ class ServerInterface:
         Raises:
             ConfigError: the port is in use.
         """
-        self._access.check_usable()
+        self._session.check_usable()
         with self._lock:
             if self._page is None:
                 from map_reduce.client.dashboard import serving
 
-                self._page = serving.start_dashboard(self._access, self._started, port)
+                self._page = serving.start_dashboard(self._session, self._started, port)
             return self._page.link()
 
     def history(self, count: int = 100) -> list[JobInfo]:
@@ -453,7 +455,7 @@ class ServerInterface:
 
     def close(self) -> None:
         """End an embedded node, or close the connections to a cluster. You can call it again."""
-        _release_and_close(self._access, self._pipeline_inputs)
+        _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
         atexit.unregister(self._at_exit)
 
@@ -463,9 +465,9 @@ class ServerInterface:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             if isinstance(error, KeyboardInterrupt):
-                _on_interrupt(self._access, error, self._started)
+                _on_interrupt(self._session, error, self._started)
             elif error is None:
-                _warn_of_unfinished(self._access, self._started)
+                _warn_of_unfinished(self._session, self._started)
         finally:
             self.close()
 
@@ -473,7 +475,7 @@ class ServerInterface:
         from map_reduce.client.pipeline import runner
 
         return runner.PipelineRunner(
-            self._access,
+            self._session,
             show_progress=self._progress,
             keeper=self,
             store=self._store_pipeline_input,
@@ -495,9 +497,9 @@ class ServerInterface:
 
     def _settled(self) -> Session:
         """Return the session, once the cluster has executed all its requests."""
-        self._access.check_usable()
-        self._access.settle()
-        return self._access
+        self._session.check_usable()
+        self._session.settle()
+        return self._session
 
     @contextlib.contextmanager
     def _reporting_interrupt(self, undone: str) -> Iterator[None]:
@@ -507,7 +509,7 @@ class ServerInterface:
         except KeyboardInterrupt as interrupt:
             from map_reduce.client import interrupts
 
-            interrupts.handle_interrupt(self._access, interrupt, [], f"interrupted; {undone}")
+            interrupts.handle_interrupt(self._session, interrupt, [], f"interrupted; {undone}")
             raise
 
 
@@ -521,43 +523,45 @@ def _choose_submit(job: job_api.Job) -> launch.Submit:
     return submit_in_stages
 
 
-def _at_exit(access: Session, started: Iterable[JobControl], inputs: Iterable[Dataset]) -> None:
+def _at_exit(session: Session, started: Iterable[JobControl], inputs: Iterable[Dataset]) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
         interrupt = getattr(sys, "last_value", None)
-        if isinstance(interrupt, KeyboardInterrupt) and not access.is_embedded and access.is_open:
-            _on_interrupt(access, interrupt, started)
+        if isinstance(interrupt, KeyboardInterrupt) and not session.is_embedded and session.is_open:
+            _on_interrupt(session, interrupt, started)
         elif interrupt is None:
-            _warn_of_unfinished(access, started)
+            _warn_of_unfinished(session, started)
     finally:
-        _release_and_close(access, inputs)
+        _release_and_close(session, inputs)
 
 
-def _release_and_close(access: Session, inputs: Iterable[Dataset]) -> None:
+def _release_and_close(session: Session, inputs: Iterable[Dataset]) -> None:
     """Close the session. The inputs that were stored for pipelines stay only if one still runs."""
     try:
         for dataset in list(inputs):
             dataset.release()
     finally:
-        access.close()
+        session.close()
 
 
-def _on_interrupt(access: Session, interrupt: BaseException, started: Iterable[JobControl]) -> None:
+def _on_interrupt(
+    session: Session, interrupt: BaseException, started: Iterable[JobControl]
+) -> None:
     """Handle Ctrl-C while the program was not waiting for a job."""
     from map_reduce.client import interrupts
 
-    running = [] if access.is_embedded else interrupts.find_unfinished(started)
-    interrupts.handle_interrupt(access, interrupt, running)
+    running = [] if session.is_embedded else interrupts.find_unfinished(started)
+    interrupts.handle_interrupt(session, interrupt, running)
 
 
-def _warn_of_unfinished(access: Session, started: Iterable[JobControl]) -> None:
+def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
-    if access.is_embedded and access.is_open and any(job.is_running for job in started):
+    if session.is_embedded and session.is_open and any(job.is_running for job in started):
         from map_reduce.client import interrupts
 
         interrupts.warn_of_unfinished(started)
 
 
-def _close_in_a_thread(access: Session, at_exit: Callable[[], None]) -> None:
+def _close_in_a_thread(session: Session, at_exit: Callable[[], None]) -> None:
     atexit.unregister(at_exit)
-    threading.Thread(target=access.close, name="map-reduce-close").start()
+    threading.Thread(target=session.close, name="map-reduce-close").start()

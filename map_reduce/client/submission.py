@@ -121,7 +121,7 @@ class PipelineStages(NamedTuple):
 
 
 def submit(
-    access: Session,
+    session: Session,
     job: Job,
     sources: Sequence[AnyInput | SampleInput],
     slots: int,
@@ -141,34 +141,36 @@ def submit(
         ConfigError: the packages of the nodes differ, and the job's options forbid that.
         ClusterError: the cluster does not answer, or did not take the job.
     """
-    access.check_usable()
-    if access.uses_engine and (job.options.workers_per_node or job.options.gpus_per_worker):
+    session.check_usable()
+    if session.uses_engine and (job.options.workers_per_node or job.options.gpus_per_worker):
         raise ConfigError(
             "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
             "by itself. Limit the engine's own workers, or run the job on a ring"
         )
-    if not access.is_embedded:
+    if not session.is_embedded:
         from map_reduce.client import health_notice
 
-        health_notice.tell_new_problems(access)
+        health_notice.tell_new_problems(session)
     lookup = None
     if job.options.caching is not None:
         from map_reduce.client.cache import jobs as cached_jobs
 
-        lookup = cached_jobs.open_lookup(access, job)
-    if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
-        access.expect_work()  # workers start while the functions are pickled
+        lookup = cached_jobs.open_lookup(session, job)
+    if any(has_many_splits(source, session.cluster.items_per_chunk) for source in sources):
+        session.expect_work()  # workers start while the functions are pickled
     chained = any(isinstance(source, RingInput) for source in sources)
     sent = job
     if job.options.seed is not None and not stages:
         from map_reduce.client import seeding
 
         sent = seeding.seed_job(job, sources)
-    submission = access.with_retries(lambda: _Submission(access, sent, slots, loads or {}, chained))
+    submission = session.with_retries(
+        lambda: _Submission(session, sent, slots, loads or {}, chained)
+    )
     with submission.undone_on_failure():
         avoided = submission.check_packages()
         functions = submission.ship_functions()
-        check = FunctionCheck(access, submission.job_id, functions, job.options, avoided)
+        check = FunctionCheck(session, submission.job_id, functions, job.options, avoided)
         if stages is None:
             numbered = needs_line_numbers(sent, without_buffers(submission.pickled))
         else:
@@ -176,7 +178,7 @@ def submit(
 
         is_cached = lookup is not None
         splitter = InputSplitter(
-            access, slots, submission.put_input, check.run, numbered=numbered, stable=is_cached
+            session, slots, submission.put_input, check.run, numbered=numbered, stable=is_cached
         )
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
@@ -209,7 +211,7 @@ def submit(
 
 
 def submit_dataset(
-    access: Session,
+    session: Session,
     job: Job,
     source: ItemInput | FileInput,
     slots: int,
@@ -219,11 +221,11 @@ def submit_dataset(
 
     If that job has a cache, the input is split as for one. Raises as :func:`submit`.
     """
-    access.check_usable()
-    submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}))
+    session.check_usable()
+    submission = session.with_retries(lambda: _Submission(session, job, slots, loads or {}))
     with submission.undone_on_failure():
         put, is_cached = submission.put_dataset_block, bool(job.options.cache)
-        stored = InputSplitter(access, slots, put, lambda: None, stable=is_cached).store(source)
+        stored = InputSplitter(session, slots, put, lambda: None, stable=is_cached).store(source)
         submission.dataset_splits = stored.splits
         submitted = submission.submit(
             submission.ship_functions(), SplitInput((), (), 0), partitions=1
@@ -255,27 +257,27 @@ class _Submission:
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         job: Job,
         slots: int,
         loads: Mapping[Member, float],
         chained: bool = False,
     ) -> None:
-        self._access = access
+        self._session = session
         self._job = job
         self._slots = slots
         self._packages: set[str] = set()
         self._avoided: frozenset[Member] = frozenset()
         self.pickled = pickle_functions(
-            job, private=access.is_private, chained=chained, packages=self._packages
+            job, private=session.is_private, chained=chained, packages=self._packages
         )
-        self._secrets = _find_held_secrets(self.pickled, access.is_private)
+        self._secrets = _find_held_secrets(self.pickled, session.is_private)
         self._imports = b""
-        if access.is_private:
+        if session.is_private:
             self._imports = slow_imports(without_buffers(self.pickled))
-        elif not access.is_embedded:
+        elif not session.is_embedded:
             self._imports = digest_of_imports()
-        self._certificate = self._create_certificate(access.last_members or access.members())
+        self._certificate = self._create_certificate(session.last_members or session.members())
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
         self._placement = BlockPlacement(loads, loads)
@@ -289,17 +291,17 @@ class _Submission:
         nonce = os.urandom(NONCE_BYTES)
         position = identifier_of(nonce.hex())
         nearest = sorted(nodes, key=lambda node: distance(position, node.identifier))
-        members = self._access.records.choose_odd_members(nearest)
-        starter = min(nearest, key=lambda node: self._access.peers.is_silent(node.address))
-        return Birth(self._access.blocks.digest_of(self.pickled), nonce, members, starter)
+        members = self._session.records.choose_odd_members(nearest)
+        starter = min(nearest, key=lambda node: self._session.peers.is_silent(node.address))
+        return Birth(self._session.blocks.digest_of(self.pickled), nonce, members, starter)
 
     def check_packages(self) -> frozenset[Member]:
         """Compare the job's packages with those of the nodes, and return the nodes to avoid."""
-        if self._packages and not self._access.is_embedded:
+        if self._packages and not self._session.is_embedded:
             from map_reduce.client import package_check
 
             policy = self._job.options.on_package_mismatch
-            self._avoided = package_check.check_packages(self._access, self._packages, policy)
+            self._avoided = package_check.check_packages(self._session, self._packages, policy)
         return self._avoided
 
     def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
@@ -341,7 +343,7 @@ class _Submission:
             bounds=bounds,
             plan=plan,
             cache=cache,
-            owner=self._access.certificate_name or user_name(),
+            owner=self._session.certificate_name or user_name(),
             title=make_title(self._job.name, splits),
             warnings=warnings_so_far(),
             dataset=self.dataset_splits,
@@ -359,8 +361,8 @@ class _Submission:
                 )
             self._has_stored, self._owner = True, None
             name = names.specification(self.job_id)
-            self._access.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
-            if await_acceptance(self._access, self._certificate, self._owner):
+            self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
+            if await_acceptance(self._session, self._certificate, self._owner):
                 return SubmittedJob(self.job_id, self._owner)
         raise ClusterError(
             f"the job was submitted {SUBMISSIONS_MAX} times, and each time most of the nodes "
@@ -371,9 +373,9 @@ class _Submission:
         """Return the same job under a new certificate, with everything that was stored for it."""
         old_id = self.job_id
         try:
-            self._access.records.forget_replicas()
-            self._certificate = self._access.with_retries(
-                lambda: self._create_certificate(self._access.members())
+            self._session.records.forget_replicas()
+            self._certificate = self._session.with_retries(
+                lambda: self._create_certificate(self._session.members())
             )
             self.job_id = self._certificate.name
             self._block_numbers = itertools.count()
@@ -402,7 +404,7 @@ class _Submission:
         for split in splits:
             block = get_split_block(split)
             if block is not None and names.job_of(block.name) == old_id:
-                split = msgspec.structs.replace(split, ref=put(self._access.blocks.get(block)))
+                split = msgspec.structs.replace(split, ref=put(self._session.blocks.get(block)))
             copies.append(split)
         return tuple(copies)
 
@@ -410,10 +412,10 @@ class _Submission:
         """Return the plan, with the outputs of its stages stored again for this job."""
 
         def copy(block: BlockRef) -> BlockRef:
-            return self.put_input(self._access.blocks.get(block))
+            return self.put_input(self._session.blocks.get(block))
 
         def copy_bad_records(stored: StoredStage) -> StoredStage:
-            data = map(self._access.blocks.get, stored.tally.bad_blocks)
+            data = map(self._session.blocks.get, stored.tally.bad_blocks)
             blocks = tuple(map(self.put_dataset_block, data))
             tally = msgspec.structs.replace(stored.tally, bad_blocks=blocks)
             return msgspec.structs.replace(stored, tally=tally)
@@ -439,16 +441,16 @@ class _Submission:
         self._has_stored = True
         number = next(self._block_numbers)
         choices = [block_name(self.job_id, number, choice) for choice in range(CHOICES)]
-        return self._access.blocks.put(self._placement.choose(choices, len(data)), data)
+        return self._session.blocks.put(self._placement.choose(choices, len(data)), data)
 
     def _notify_owner(self, ref: BlockRef, owner: Member) -> None:
         """Note which node begins the job, while others get the specification. A node in this
         process is told to begin; if it refuses, the job is submitted all the same."""
-        if not self._access.is_embedded:
+        if not self._session.is_embedded:
             self._owner = owner
             return
         try:
-            self._access.peers.request(owner.address, SubmitJob(self.job_id, ref), Done)
+            self._session.peers.request(owner.address, SubmitJob(self.job_id, ref), Done)
         except ClusterError as error:
             log.info("job %s: the nodes that have it will start it: %s", self.job_id, error)
         else:
@@ -467,7 +469,7 @@ class _Submission:
     def _release(self, job_id: str) -> None:
         # Nodes that cannot be reached now delete the data later by themselves.
         with contextlib.suppress(ClusterError):
-            JobPoller(self._access, job_id, None).send(ReleaseJob(job_id))
+            JobPoller(self._session, job_id, None).send(ReleaseJob(job_id))
 
     def ship_functions(self) -> Functions:
         """Return the functions as nodes get them: inline if they are small, else in a block."""
@@ -476,7 +478,7 @@ class _Submission:
         if len(pickled) <= SPEC_INLINE_BYTES_MAX:
             return Functions(pickled, None, digest, self._imports, self._secrets)
         self._has_stored = True
-        ref = self._access.blocks.put(names.functions(self.job_id), pickled, digest=digest)
+        ref = self._session.blocks.put(names.functions(self.job_id), pickled, digest=digest)
         return Functions(b"", ref, digest, self._imports, self._secrets)
 
 

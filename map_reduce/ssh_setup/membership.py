@@ -46,8 +46,8 @@ def await_health(
     until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
     while True:
         try:
-            with open_cluster(str(addresses[0]), node_certs_folder(hosts[0])) as access:
-                report = collect_ring_report(access, addresses)
+            with open_cluster(str(addresses[0]), node_certs_folder(hosts[0])) as session:
+                report = collect_ring_report(session, addresses)
         except ClusterError as error:
             findings = [Finding("ring", "", str(error))]
         else:
@@ -67,9 +67,9 @@ def _describe(finding: Finding) -> str:
 
 def accept_nodes(deployment: Deployment, host: SshHost) -> None:
     """Tell the ring of this host to stop expecting nodes that are gone. Raises ClusterError."""
-    with open_cluster(deployment.node_address(host), node_certs_folder(host)) as access:
-        for member in access.members():
-            send_admin_request(access, member, AcceptNodes(), "ring --accept")
+    with open_cluster(deployment.node_address(host), node_certs_folder(host)) as session:
+        for member in session.members():
+            send_admin_request(session, member, AcceptNodes(), "ring --accept")
 
 
 def use_cluster(deployment: Deployment, certs: Path) -> None:

@@ -73,8 +73,8 @@ class ChaosResult:
 class _BlockWriter:
     """A client that stores blocks one after another, despite all faults."""
 
-    def __init__(self, access: Session, draw: random.Random) -> None:
-        self._access = access
+    def __init__(self, session: Session, draw: random.Random) -> None:
+        self._session = session
         self._draw = draw
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="map-reduce-chaos-writer")
@@ -88,9 +88,9 @@ class _BlockWriter:
             number += 1
             data = self._draw.randbytes(self._draw.randrange(BLOCK_BYTES_MAX))
             with suppress(ClusterError):
-                self._access.members()  # learn new nodes, to connect through any of them
+                self._session.members()  # learn new nodes, to connect through any of them
             try:
-                ref = self._access.blocks.put(f"chaos/input/{number}", data)
+                ref = self._session.blocks.put(f"chaos/input/{number}", data)
             except ClusterError as error:
                 self.refused += 1
                 log.info("block %d was not acknowledged: %s", number, error)
@@ -110,8 +110,8 @@ def ring_under_chaos(cluster: ChaosCluster, seconds: float) -> ChaosResult:
         ClusterError: a check failed; the message has the problem, the seed, and the faults.
     """
     result = ChaosResult(cluster.seed, seconds)
-    access = cluster.access()
-    writer = _BlockWriter(access, random.Random(cluster.seed))
+    session = cluster.access()
+    writer = _BlockWriter(session, random.Random(cluster.seed))
     try:
         try:
             _inject_faults(cluster, time.monotonic() + seconds, result)
@@ -121,13 +121,13 @@ def ring_under_chaos(cluster: ChaosCluster, seconds: float) -> ChaosResult:
         result.acknowledged, result.refused = len(writer.acknowledged), writer.refused
         result.report = cluster.await_copies()
         for ref, data in writer.acknowledged.items():
-            if access.blocks.get(ref) != data:
+            if session.blocks.get(ref) != data:
                 raise ClusterError(f"block {ref.name} has other bytes than were stored")
-        result.lookups = check_lookups(cluster, access)
+        result.lookups = check_lookups(cluster, session)
     except ClusterError as error:
         raise ClusterError(f"{error}{cluster.told()}") from error
     finally:
-        access.close()
+        session.close()
     return result
 
 
@@ -167,7 +167,7 @@ def _replace(cluster: ChaosCluster) -> None:
     cluster.add()
 
 
-def check_lookups(cluster: ChaosCluster, access: Session) -> int:
+def check_lookups(cluster: ChaosCluster, session: Session) -> int:
     """Look up places through each node; return the number of lookups.
 
     Raises:
@@ -178,7 +178,7 @@ def check_lookups(cluster: ChaosCluster, access: Session) -> int:
     for entry in addresses:
         for number in range(LOOKUPS_PER_NODE):
             place = identifier_of(f"place {number} by way of {entry}")
-            found = perform(lookup(place, [entry]), access.peers.ask)[0].address
+            found = perform(lookup(place, [entry]), session.peers.ask)[0].address
             owner = min(addresses, key=lambda a: distance(place, a.identifier))
             if found != owner:
                 raise ClusterError(f"by way of {entry}, {place:040x} is {found}'s, not {owner}'s")

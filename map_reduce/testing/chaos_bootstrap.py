@@ -47,12 +47,12 @@ def start_while_the_seed_dies(
         ClusterError: the outcome is wrong; the message says how.
     """
     (seed,) = cluster.running
-    access = cluster.access()
+    session = cluster.access()
 
     def kill_in_the_middle() -> None:
         deadline_s = time.monotonic() + START_S_MAX
         while time.monotonic() < deadline_s:
-            place = access.peers.request(seed.address, GetPlace(), Place)
+            place = session.peers.request(seed.address, GetPlace(), Place)
             if len({*place.successors, place.predecessor} - {place.member, None}) >= known:
                 break
             time.sleep(POLL_S)
@@ -61,7 +61,7 @@ def start_while_the_seed_dies(
     try:
         added, refused = cluster.try_to_add(nodes, kill_in_the_middle)
     finally:
-        access.close()
+        session.close()
     refusals = tuple(str(error).splitlines()[-1] for error in refused)
     if any("map-reduce: " not in line for line in refusals):
         raise ClusterError("a node ended without saying why:\n" + "\n".join(refusals))

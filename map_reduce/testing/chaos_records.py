@@ -106,10 +106,10 @@ def records_under_chaos(
     return result
 
 
-def _create_record(access: Session, number: int) -> Record:
+def _create_record(session: Session, number: int) -> Record:
     """Create a record with members from the ring."""
     nonce = time.time_ns().to_bytes(16, "big")
-    members = access.records.choose_members(identifier_of(f"record {number}"))
+    members = session.records.choose_members(identifier_of(f"record {number}"))
     return Birth(b"%d" % number, nonce, members).record()
 
 
@@ -117,8 +117,8 @@ class _RecordClient:
     """A client with its own thread and connection."""
 
     def __init__(self, cluster: ChaosCluster, records: Sequence[Record], number: int) -> None:
-        self._access = cluster.access()
-        self._access.members()  # learn all nodes, to connect through any of them
+        self._session = cluster.access()
+        self._session.members()  # learn all nodes, to connect through any of them
         self._records = records
         self._draw = random.Random(f"{cluster.seed}/{number}")
         self._new_values = itertools.count(number + 1, 1000)  # no other client writes these values
@@ -132,7 +132,7 @@ class _RecordClient:
     def end(self) -> None:
         self._stop.set()
         self._thread.join()
-        self._access.close()
+        self._session.close()
 
     def _run(self) -> None:
         while not self._stop.wait(self._draw.uniform(0, THINK_S_MAX)):
@@ -151,7 +151,7 @@ class _RecordClient:
     def _read(self, record: Record) -> None:
         called = time.monotonic_ns()
         try:
-            state = self._access.records.read(record, within_s=WITHIN_S)
+            state = self._session.records.read(record, within_s=WITHIN_S)
         except Unreachable:
             self.outcomes["not done"] += 1
             return
@@ -172,7 +172,7 @@ class _RecordClient:
 
         called = time.monotonic_ns()
         try:
-            outcome = self._access.records.change(record, of_bytes, within_s=WITHIN_S)
+            outcome = self._session.records.change(record, of_bytes, within_s=WITHIN_S)
         except Undecided:
             self.outcomes["undecided"] += 1
             self.history.append((record, Operation(kind, arguments, called, place=NEVER)))
@@ -288,9 +288,9 @@ def _check_history(
     """Raises ClusterError if the record's history is not linearizable, or the record is lost."""
     operations = [operation for target, operation in history if target == record]
     with cluster.access() as newcomer:
-        for access in (watcher, newcomer):
+        for session in (watcher, newcomer):
             called = time.monotonic_ns()
-            state = access.records.read(record)
+            state = session.records.read(record)
             now, value = time.monotonic_ns(), _number(state.value)
             operations.append(Operation("read", (), called, now, value, 2 * state.version + 1))
     if (problem := find_violation(operations)) is not None:

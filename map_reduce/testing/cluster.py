@@ -337,8 +337,8 @@ class ChaosCluster:
 
     def report(self) -> RingReport:
         """Ask all running nodes for the state of the ring. Raises NoNodeError, ClusterError."""
-        with self.access() as access:
-            return collect_ring_report(access, [node.address for node in self.running])
+        with self.access() as session:
+            return collect_ring_report(session, [node.address for node in self.running])
 
     def await_whole(self, timeout_s: float = 60.0) -> RingReport:
         """Wait until the ring consists of exactly the running nodes, and return its state.

@@ -96,7 +96,7 @@ def test_nodes_that_accept_connections_get_longer_to_answer(clock: Clock) -> Non
     ask = job._monitor._poller.status
 
     def status(*parts: Any, **options: Any) -> JobStatus:
-        job._access.peers.silences += 1
+        job._session.peers.silences += 1
         return ask(*parts, **options)
 
     job._monitor._poller.status = status  # type: ignore[method-assign]

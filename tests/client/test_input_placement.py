@@ -50,14 +50,14 @@ def test_a_block_gets_its_first_possible_name_if_no_node_is_known():
 
 def test_the_loads_are_known_with_the_slots():
     with ServerInterface(slots=1) as cluster:
-        slots, loads = cluster._access.capacity()
+        slots, loads = cluster._session.capacity()
     assert slots == 1
     assert len(loads) == 1
 
 
 def test_the_slots_are_asked_for_once_for_jobs_in_a_row(monkeypatch):
     with ServerInterface(slots=1) as cluster:
-        access, asked = cluster._access, []
+        access, asked = cluster._session, []
         request = access.peers.request
         monkeypatch.setattr(
             access.peers,

@@ -67,7 +67,7 @@ def server() -> Iterator[ServerInterface]:
 
 def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], bool]:
     """Whether the job is waited for, while all workers are busy."""
-    node = server._access._node
+    node = server._session._node
     assert node is not None
     return lambda: job._wait_lock.locked() and len(node._parts.local.pool.running()) == 2
 

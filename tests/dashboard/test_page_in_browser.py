@@ -274,7 +274,7 @@ def test_problems_are_on_top_of_every_view_and_old_data_is_marked(
     lost = MissingNode(Address("b.example", 9000), since_s=1e9)
     missing = Finding("nodes", "", "2 of 3 nodes are in the ring; missing: b.example:9000", (lost,))
     health = ClusterHealth((missing,)).as_dict()
-    cluster = ClusterSource(script._access, "here")
+    cluster = ClusterSource(script._session, "here")
     source = Changed(cluster, health=health, state="map", master="b.example:9000")
     with closing(DashboardServer(source)) as shown, opened(browser, shown.link()) as page:
         page.locator("#health").wait_for()

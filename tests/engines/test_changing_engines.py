@@ -84,7 +84,7 @@ def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monk
         job = start_large_job(server, wait_for_the_kill)
         cluster.add_worker()
         wait_until(reducing.exists)
-        wait_until(lambda: server._access.capacity()[0] == 2)
+        wait_until(lambda: server._session.capacity()[0] == 2)
         cluster.kill_worker()
         killed.touch()
         assert job.result(WAIT_S) == EXPECTED
@@ -140,7 +140,7 @@ def test_slots_that_come_later_are_used(tmp_path):
     engine.slots, engine.slots_per_process, engine.threads = 0, 6, ThreadPoolExecutor(6)
     with ServerInterface(engine, quiet=True) as server:
         engine.slots = 6
-        wait_until(lambda: server._access.capacity()[0] == 6)
+        wait_until(lambda: server._session.capacity()[0] == 6)
         assert meet(server, tmp_path, 6).result(WAIT_S) == {0: 200}
 
 

@@ -12,7 +12,7 @@ from map_reduce.errors import Unreachable
 
 def test_a_failure_is_shared_by_those_that_waited_for_the_same_list(monkeypatch):
     with ServerInterface(slots=1, quiet=True) as cluster:
-        access, asked = cluster._access, []
+        access, asked = cluster._session, []
 
         def members():
             asked.append("the ring")

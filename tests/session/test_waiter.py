@@ -82,7 +82,7 @@ def test_the_end_of_a_job_is_announced_in_the_process_of_its_node() -> None:
         job = server.startup(
             [1, 2], lambda key, value: [(0, value)], lambda key, values: sum(values)
         )
-        with server._access.hearing(job.id) as hearing:
+        with server._session.hearing(job.id) as hearing:
             if job.state != "done":
                 assert hearing._event.wait(LONG_S)
         assert job.result(LONG_S) == {0: 3}

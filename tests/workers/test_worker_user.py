@@ -172,8 +172,8 @@ def test_a_node_whose_workers_are_another_user(tmp_path: Path, nobody: WorkerUse
         slots=2, worker_user=NOBODY, data_folder=tmp_path / "data", memory_blocks_mb_max=0
     )
     with ServerInterface(slots=1, quiet=True) as server:
-        server._access.close()
-        server._access = embed(ClusterConfig(), config)
+        server._session.close()
+        server._session = embed(ClusterConfig(), config)
         text = ["a b a" * 50_000, "b"]
         job = server.startup(text, lambda n, t: [(w, 1) for w in t.split()], lambda k, v: sum(v))
         assert job.result(60)["b"] == 50_001

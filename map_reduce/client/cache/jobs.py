@@ -21,9 +21,9 @@ from map_reduce.messages.identifiers import digest_of
 from map_reduce.session.cluster import Session
 
 
-def open_lookup(access: Session, job: Job) -> CacheLookup:
+def open_lookup(session: Session, job: Job) -> CacheLookup:
     """Return the cache for a job. Raises ConfigError if the session has none."""
-    return CacheLookup(access.cache, job.name, job.options.skip is not None)
+    return CacheLookup(session.cache, job.name, job.options.skip is not None)
 
 
 def describe_feed(job: Job, sources: Sequence[object], split_input: SplitInput) -> CachedFeed:
@@ -63,17 +63,17 @@ def digest_formats(sources: Iterable[object]) -> bytes:
     return digest_of(msgspec.msgpack.encode(formats))
 
 
-def split_without_storing(access: Session, sources: Sequence[AnyInput], slots: int) -> SplitInput:
+def split_without_storing(session: Session, sources: Sequence[AnyInput], slots: int) -> SplitInput:
     """Split inputs as a job with a cache does, but store no blocks."""
 
     def put(data: bytes) -> BlockRef:
         return BlockRef("", len(data), b"")
 
-    return InputSplitter(access, slots, put, lambda: None, stable=True).split(sources)
+    return InputSplitter(session, slots, put, lambda: None, stable=True).split(sources)
 
 
-def forecast_reuse(access: Session, job: Job, sources: Sequence[AnyInput], slots: int) -> str:
+def forecast_reuse(session: Session, job: Job, sources: Sequence[AnyInput], slots: int) -> str:
     """Say what a job would reuse if it ran now."""
-    lookup = open_lookup(access, job)
-    feed = describe_feed(job, sources, split_without_storing(access, sources, slots))
+    lookup = open_lookup(session, job)
+    feed = describe_feed(job, sources, split_without_storing(session, sources, slots))
     return lookup.look_up([feed]).summary(is_forecast=True)

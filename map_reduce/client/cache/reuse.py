@@ -64,7 +64,7 @@ class PipelineCache:
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         pipeline: PipelinePlan,
         inputs: Sequence[AnyInput],
         names: Sequence[str],
@@ -72,13 +72,13 @@ class PipelineCache:
         job_name: str,
     ) -> None:
         assert options.caching is not None
-        self._access = access
+        self._session = session
         self._plan = pipeline
         self._inputs = inputs
         self._names = names
         self._skip = options.skip
-        self._lookup = CacheLookup(access.cache, job_name, options.skip is not None)
-        self._store = StageStore(access.cache)
+        self._lookup = CacheLookup(session.cache, job_name, options.skip is not None)
+        self._store = StageStore(session.cache)
         self._codes = describe_stages(pipeline, options.caching)
         self._job_name = job_name
         self._calls = {
@@ -127,7 +127,7 @@ class PipelineCache:
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
-            calls.note_run(self._access.cache, self._job_name, job_id)
+            calls.note_run(self._session.cache, self._job_name, job_id)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
         return CachePlan(
             tuple(feed.cached for feed in feeds),
@@ -138,7 +138,7 @@ class PipelineCache:
 
     def forecast(self, slots: int) -> list[str]:
         """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
-        sources = _by_source(split_without_storing(self._access, self._inputs, slots))
+        sources = _by_source(split_without_storing(self._session, self._inputs, slots))
         lineage = self._choose_stages(sources, lambda stage, is_needed: True)
         sentences = _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
         sentences += (
@@ -150,7 +150,7 @@ class PipelineCache:
         return sentences or [NOTHING_REUSED]
 
     def _describe_change(self, calls: CachedCalls) -> str:
-        return calls.describe_change(self._access.cache, self._job_name)
+        return calls.describe_change(self._session.cache, self._job_name)
 
     def _tokens(self, split_input: SplitInput) -> ObjectTokens:
         tokens = {

@@ -81,21 +81,21 @@ class ClusterHealth:
         return "\n".join(format_findings(self.problems)) or "the cluster is healthy"
 
 
-def check_health(access: Session) -> ClusterHealth:
+def check_health(session: Session) -> ClusterHealth:
     """Ask all nodes. If none answers, that is the problem."""
     try:
-        return ClusterHealth.of_ring(survey_ring(access))
+        return ClusterHealth.of_ring(survey_ring(session))
     except ClusterError as error:
         return ClusterHealth.of_error(error)
 
 
 @contextmanager
-def explaining_outage(access: Session) -> Iterator[None]:
+def explaining_outage(session: Session) -> Iterator[None]:
     """If the ring serves no requests although nodes run, give its problems as the error."""
     try:
         yield
     except Unreachable as error:
-        report = survey_ring(access)
+        report = survey_ring(session)
         problems = ClusterHealth.of_ring(report).problems
         if not (report.nodes and problems):
             raise

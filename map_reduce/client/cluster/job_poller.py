@@ -46,8 +46,8 @@ class JobPoller:
         master: the member that is probably its master.
     """
 
-    def __init__(self, access: Session, job_id: str, master: Member | None) -> None:
-        self._access = access
+    def __init__(self, session: Session, job_id: str, master: Member | None) -> None:
+        self._session = session
         self._job_id = job_id
         self._preferred: Address | None = None if master is None else master.address
         self._preferred_is_master = master is not None
@@ -134,7 +134,7 @@ class JobPoller:
             message = msgspec.structs.replace(message, hold_s=0.0)
         self.asked_s = time.monotonic()
         try:
-            return self._access.peers.request(address, message, JobStatus, Busy, NoJob)
+            return self._session.peers.request(address, message, JobStatus, Busy, NoJob)
         except ClusterError:
             if may_hold:
                 self._preferred_is_master = False  # from now on, first ask it for a sign of life
@@ -146,11 +146,11 @@ class JobPoller:
         Raises:
             ClusterError: no node answers.
         """
-        message, peers = ReleaseJob(self._job_id), self._access.peers
+        message, peers = ReleaseJob(self._job_id), self._session.peers
         if self._preferred is not None and self._preferred_is_master:
             posted = peers.post(self._preferred, message, peers.timeout_s)
             if posted is not None:
-                self._access.read_later(posted, partial(self.send, message))
+                self._session.read_later(posted, partial(self.send, message))
                 return
         self.send(message)
 
@@ -164,7 +164,7 @@ class JobPoller:
         answered = False
         for address in self._candidates([]):
             try:
-                reply = self._access.peers.request(address, message, Done, NoJob)
+                reply = self._session.peers.request(address, message, Done, NoJob)
             except ClusterError as error:
                 problems.append(str(error))
                 continue
@@ -192,9 +192,9 @@ class JobPoller:
         if self._preferred is not None:
             yield self._preferred
         try:
-            successors = self._access.locate(identifier_of(self._job_id))
+            successors = self._session.locate(identifier_of(self._job_id))
         except ClusterError:
-            successors = self._access.members()  # another way into the ring
-            successors = self._access.locate(identifier_of(self._job_id)) if successors else ()
-        for member in replica_group(successors, self._access.cluster.replicas):
+            successors = self._session.members()  # another way into the ring
+            successors = self._session.locate(identifier_of(self._job_id)) if successors else ()
+        for member in replica_group(successors, self._session.cluster.replicas):
             yield member.address

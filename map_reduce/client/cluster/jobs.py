@@ -65,13 +65,13 @@ class JobInfo:
     remaining_s: float | None = None
 
 
-def list_cluster_jobs(access: Session, *, patient: bool = True) -> list[JobInfo]:
+def list_cluster_jobs(session: Session, *, patient: bool = True) -> list[JobInfo]:
     """Ask all nodes for their jobs; raises ClusterError if none answers."""
-    nodes, silent = fetch_node_statuses(access, patient=patient)
+    nodes, silent = fetch_node_statuses(session, patient=patient)
     if not nodes:
         raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
     answering = {str(member) for member in nodes}
-    return merge_job_lines(iter_job_lines(nodes), access.cluster.replicas, answering)
+    return merge_job_lines(iter_job_lines(nodes), session.cluster.replicas, answering)
 
 
 def iter_job_lines(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
@@ -125,7 +125,7 @@ def _report(line: JobLine, replicas: int) -> JobReport | None:
     return JobReport.of(line, replicas=replicas)
 
 
-def find_job(access: Session, prefix: str) -> str:
+def find_job(session: Session, prefix: str) -> str:
     """Return the id of the only job whose id starts with ``prefix``. A whole id stays as it is.
 
     Raises:
@@ -135,7 +135,7 @@ def find_job(access: Session, prefix: str) -> str:
     """
     return resolve_job_id(
         prefix,
-        lambda _: {job.id: job.name for job in list_cluster_jobs(access)},
+        lambda _: {job.id: job.name for job in list_cluster_jobs(session)},
         _unknown_job_error,
     )
 

@@ -46,13 +46,13 @@ class EnvironmentDifferences(NamedTuple):
 
 
 def ask_for_packages(
-    access: Session, members: Sequence[Member], request: GetPackages
+    session: Session, members: Sequence[Member], request: GetPackages
 ) -> dict[Member, NodePackages]:
     """Return the answers of those nodes that give one."""
 
     def ask(member: Member) -> NodePackages | None:
         try:
-            return access.peers.request(
+            return session.peers.request(
                 member.address, request, NodePackages, timeout_s=ANSWER_S_MAX
             )
         except ClusterError as error:
@@ -64,9 +64,9 @@ def ask_for_packages(
         return {member: answer for member, answer in answers if answer is not None}
 
 
-def compare_environments(access: Session, members: Sequence[Member]) -> EnvironmentDifferences:
+def compare_environments(session: Session, members: Sequence[Member]) -> EnvironmentDifferences:
     """Compare all installed packages: between this process and the nodes, and among the nodes."""
-    answers = ask_for_packages(access, members, GetPackages(lists_all=True))
+    answers = ask_for_packages(session, members, GetPackages(lists_all=True))
     own = _without_installers(list_distributions())
     nodes = {
         member: _without_installers(answer.distributions)

@@ -75,24 +75,24 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
     Raises:
         NoNodeError: none of the first nodes answers.
     """
-    with open_cluster(address, certs) as access:
+    with open_cluster(address, certs) as session:
         discovered = find_cluster(address)
-        return collect_ring_report(access, discovered.addresses if discovered is not None else ())
+        return collect_ring_report(session, discovered.addresses if discovered is not None else ())
 
 
-def survey_ring(access: Session) -> RingReport:
-    """Ask all nodes, beginning with those that ``access`` knows."""
-    return collect_ring_report(access, access.entries)
+def survey_ring(session: Session) -> RingReport:
+    """Ask all nodes, beginning with those that ``session`` knows."""
+    return collect_ring_report(session, session.entries)
 
 
-def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport:
-    """Return the report of the ring that ``access`` belongs to, beginning with ``start``.
+def collect_ring_report(session: Session, start: Sequence[Address]) -> RingReport:
+    """Return the report of the ring that ``session`` belongs to, beginning with ``start``.
 
     If a node of another cluster listens at an old address of ours, it counts as silent.
     """
-    peers = access.patient_peers
+    peers = session.patient_peers
     # Nodes that the ring has given up are asked too, so patience is only for a second try.
-    ring_census = perform(census(start), access.peers.for_cluster(access.cluster_id).ask)
+    ring_census = perform(census(start), session.peers.for_cluster(session.cluster_id).ask)
     if ring_census.silent or not ring_census.places:
         ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
@@ -112,15 +112,15 @@ def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport
         for member in ring_census.cut_off()
     ]
     not_ideal += [] if ring else ["no node is a member of the ring" if nodes else "no node answers"]
-    not_ideal += compare_with_ideal(ring, access.cluster.successors) + problems
+    not_ideal += compare_with_ideal(ring, session.cluster.successors) + problems
     serving = [member for member in ring if member not in ring_census.cut_off()]
     return RingReport(
-        access.cluster_id,
-        access.cluster.replicas,
+        session.cluster_id,
+        session.cluster.replicas,
         ring_census,
         nodes,
-        perform(count_block_copies(serving, replicas=access.cluster.replicas), peers.ask),
-        perform(records_health(serving, access.cluster.replicas), peers.ask),
+        perform(count_block_copies(serving, replicas=session.cluster.replicas), peers.ask),
+        perform(records_health(serving, session.cluster.replicas), peers.ask),
         tuple(wrong),
         tuple(not_ideal),
     )

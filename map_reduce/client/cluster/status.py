@@ -22,14 +22,14 @@ class ClusterStatus(NamedTuple):
 
 def cluster_status(address: str | None, certs: str | Path | None = None) -> ClusterStatus:
     """Ask each node for its status. Raises NoNodeError, ClusterError."""
-    with open_cluster(address, certs) as access:
-        return collect_status(access)
+    with open_cluster(address, certs) as session:
+        return collect_status(session)
 
 
-def collect_status(access: Session) -> ClusterStatus:
+def collect_status(session: Session) -> ClusterStatus:
     """Ask each node of an open cluster for its status. Raises ClusterError."""
-    nodes, silent = fetch_node_statuses(access)
-    return ClusterStatus(access.cluster_id, tuple(nodes.values()), tuple(silent))
+    nodes, silent = fetch_node_statuses(session)
+    return ClusterStatus(session.cluster_id, tuple(nodes.values()), tuple(silent))
 
 
 def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
@@ -43,16 +43,16 @@ def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
 
 
 def fetch_node_statuses(
-    access: Session, *, patient: bool = True
+    session: Session, *, patient: bool = True
 ) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
     """Return the status of each node, and of those that do not answer, the reason.
 
     ``patient``: whether to wait for nodes that are busy.
     """
-    peers = access.patient_peers if patient else access.peers
+    peers = session.patient_peers if patient else session.peers
     nodes: dict[Member, NodeStatus] = {}
     silent: dict[Member, str] = {}
-    for member in access.with_retries(access.members) if patient else access.members():
+    for member in session.with_retries(session.members) if patient else session.members():
         try:
             nodes[member] = peers.request(member.address, GetNode(), NodeStatus)
         except ClusterError as error:

@@ -35,31 +35,31 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
         ClusterError: after 30 seconds a node is still there, or has restarted; the message names
             it.
     """
-    with open_cluster(address, certs) as access:
+    with open_cluster(address, certs) as session:
         nodes = []
-        for member in access.members():
+        for member in session.members():
             # A silent node has already gone, or cannot be told.
             with contextlib.suppress(Unreachable):
-                status = access.peers.request(member.address, GetNode(), NodeStatus)
-                send_admin_request(access, member, StopNode(), "stop")
+                status = session.peers.request(member.address, GetNode(), NodeStatus)
+                send_admin_request(session, member, StopNode(), "stop")
                 nodes.append(status)
         waiting = list(nodes)
         deadline_s = time.monotonic() + STOP_S_MAX
-        while waiting := [node for node in waiting if _is_running(access, node)]:
+        while waiting := [node for node in waiting if _is_running(session, node)]:
             if time.monotonic() > deadline_s:
                 names = ", ".join(str(node.member) for node in waiting)
                 raise ClusterError(
                     f"these nodes were told to stop, but still run after {STOP_S_MAX:g} s: {names}"
                 )
             time.sleep(STOP_POLL_S)
-        remove_cluster_file(cluster_file_path(), access.cluster_id)
+        remove_cluster_file(cluster_file_path(), session.cluster_id)
         return f"stopped {len(nodes)} node{'s' if len(nodes) != 1 else ''}"
 
 
-def send_admin_request(access: Session, member: Member, message: Message, command: str) -> None:
+def send_admin_request(session: Session, member: Member, message: Message, command: str) -> None:
     """Send a message of a ``command`` that only nodes can send. Raises ClusterError."""
     try:
-        access.peers.request(member.address, message, Done)
+        session.peers.request(member.address, message, Done)
     except Refused as error:
         raise Refused(
             f"{error}. Only a node's certificate allows this: name the folder of one, as in "
@@ -67,7 +67,7 @@ def send_admin_request(access: Session, member: Member, message: Message, comman
         ) from error
 
 
-def _is_running(access: Session, node: NodeStatus) -> bool:
+def _is_running(session: Session, node: NodeStatus) -> bool:
     """Whether the node's process still runs: checked directly on this machine, else by asking
     it."""
     if node.member.address.is_loopback:
@@ -83,7 +83,7 @@ def _is_running(access: Session, node: NodeStatus) -> bool:
         else:
             return True
     try:
-        now = access.peers.request(node.member.address, Ping(), Pong).member
+        now = session.peers.request(node.member.address, Ping(), Pong).member
     except ClusterError:
         return False
     if now.incarnation != node.member.incarnation:

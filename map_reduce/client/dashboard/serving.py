@@ -28,9 +28,9 @@ DRAIN_S_MAX = 2.5
 
 
 def start_dashboard(
-    access: Session, started: Collection[Any] = (), port: int = 0
+    session: Session, started: Collection[Any] = (), port: int = 0
 ) -> DashboardServer:
-    """Serve the page for a cluster that this program uses, until ``access`` is closed.
+    """Serve the page for a cluster that this program uses, until ``session`` is closed.
 
     Args:
         started: handles of the jobs that this program has started.
@@ -42,9 +42,9 @@ def start_dashboard(
     def command_of(job_id: str) -> str:
         return current_command() if any(job.id == job_id for job in list(started)) else ""
 
-    where = "inside this program" if access.is_embedded else format_cluster(access.cluster_id)
-    server = DashboardServer(ClusterSource(access, where, command_of), port=port)
-    access.close_first(partial(server.close, DRAIN_S_MAX))
+    where = "inside this program" if session.is_embedded else format_cluster(session.cluster_id)
+    server = DashboardServer(ClusterSource(session, where, command_of), port=port)
+    session.close_first(partial(server.close, DRAIN_S_MAX))
     return server
 
 
@@ -60,14 +60,14 @@ def serve(
     with contextlib.ExitStack() as cleanup:
         cluster = None
         try:
-            access = open_cluster(address, certs)
+            session = open_cluster(address, certs)
         except NoNodeError as error:
             if error.untrusted or address is not None or os.environ.get(ADDRESS_VARIABLE):
                 raise
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:
-            cleanup.callback(access.close)
-            cluster = ClusterSource(access, format_cluster(access.cluster_id))
+            cleanup.callback(session.close)
+            cluster = ClusterSource(session, format_cluster(session.cluster_id))
         server = DashboardServer(ScriptSource(cluster), port=port, reached_by=host_names)
         cleanup.callback(server.close)
         print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")

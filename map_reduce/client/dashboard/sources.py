@@ -115,8 +115,8 @@ Each of the two is requested so rarely that it takes at most this share of the m
 class NodeStatusCache:
     """The latest status of each node of a ring. Safe to use from many threads."""
 
-    def __init__(self, access: Session) -> None:
-        self._access = access
+    def __init__(self, session: Session) -> None:
+        self._session = session
         self._lock = threading.Lock()
         self.members: tuple[Member, ...] = ()
         self.nodes: dict[Member, NodeStatus] = {}
@@ -133,11 +133,11 @@ class NodeStatusCache:
         with self._lock:
             if len(self.members) > SMALL_RING and time.monotonic() < self._refresh_s:
                 return  # a small ring is always asked: this can be the last answer to a page
-            self.members = members = self._access.recent_members()
+            self.members = members = self._session.recent_members()
             for known in (self.nodes, self.silent, self._asked_s):
                 for member in known.keys() - set(members):
                     del known[member]
-            peers, start_s = self._access.patient_peers, time.monotonic()
+            peers, start_s = self._session.patient_peers, time.monotonic()
             for member in sorted(members, key=self._priority)[:ASKED_MAX]:
                 if time.monotonic() - start_s > ROUND_S_MAX:
                     break
@@ -197,13 +197,13 @@ class ClusterSource:
     """
 
     def __init__(
-        self, access: Session, where: str, command_of: Callable[[str], str] = lambda _: ""
+        self, session: Session, where: str, command_of: Callable[[str], str] = lambda _: ""
     ) -> None:
-        self._access = access
+        self._session = session
         self._where = where
         self._command_of = command_of
-        self._survey = NodeStatusCache(access)
-        self._past = PastJobsCache(ClusterHistory(access))
+        self._survey = NodeStatusCache(session)
+        self._past = PastJobsCache(ClusterHistory(session))
         self._lock = threading.Lock()
         self._jobs: OrderedDict[str, JobViewCache] = OrderedDict()
         self._prints: OrderedDict[str, LogTail] = OrderedDict()
@@ -214,14 +214,14 @@ class ClusterSource:
         """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
         kind, _, job_id = question.partition("/")
         if question == "jobs":
-            with explaining_outage(self._access):
+            with explaining_outage(self._session):
                 values = self._all_jobs()
         elif question == "ring":
             values = self._ring()
         elif kind == "prints" and names.is_job_id(job_id):
             values = self._watch_prints(job_id).view()
         elif kind == "job" and names.is_job_id(job_id):
-            with explaining_outage(self._access):
+            with explaining_outage(self._session):
                 values = self._watch_job(job_id).view()
             values = {**values, "runs": self._past.other_runs(values), "can_cancel": True}
         else:
@@ -232,7 +232,7 @@ class ClusterSource:
 
     def cancel(self, job_id: str) -> None:
         """Cancel a job. Raises JobLostError, ClusterError."""
-        if not JobPoller(self._access, job_id, None).send(CancelJob(job_id)):
+        if not JobPoller(self._session, job_id, None).send(CancelJob(job_id)):
             raise JobLostError("no node knows this job any more")
 
     def _recent_health(self) -> ClusterHealth:
@@ -271,7 +271,7 @@ class ClusterSource:
         else:
             self._survey.refresh()
             members, nodes, silent = self._survey.snapshot()
-            view = large_ring_view(members, nodes, silent, self._access.cluster.replicas)
+            view = large_ring_view(members, nodes, silent, self._session.cluster.replicas)
             self._health = ClusterHealth.of_nodes(nodes, silent)
         pause_s = min(HEALTH_S_MAX, (time.monotonic() - start_s) / SHARE_MAX)
         self._next_health_s = time.monotonic() + max(REFRESH_S, pause_s)
@@ -280,18 +280,18 @@ class ClusterSource:
     def _examine_small_ring(self) -> RingReport | None:
         """Ask all nodes, also if they are cut off; None for a large ring. Raises ClusterError."""
         try:
-            is_small = len(self._access.recent_members()) <= SMALL_RING
+            is_small = len(self._session.recent_members()) <= SMALL_RING
         except Unreachable:
-            if (report := survey_ring(self._access)).nodes:
+            if (report := survey_ring(self._session)).nodes:
                 return report
             raise
-        return survey_ring(self._access) if is_small else None
+        return survey_ring(self._session) if is_small else None
 
     def _watch_job(self, job_id: str) -> JobViewCache:
         with self._lock:
             if job_id not in self._jobs:
                 command = self._command_of(job_id)
-                self._jobs[job_id] = JobViewCache(self._access, self._past.source, job_id, command)
+                self._jobs[job_id] = JobViewCache(self._session, self._past.source, job_id, command)
                 if len(self._jobs) > SOURCES_MAX:
                     self._jobs.popitem(last=False)
             return self._jobs[job_id]
@@ -299,7 +299,7 @@ class ClusterSource:
     def _watch_prints(self, job_id: str) -> LogTail:
         with self._lock:
             if job_id not in self._prints:
-                self._prints[job_id] = LogTail(self._access, job_id)
+                self._prints[job_id] = LogTail(self._session, job_id)
                 if len(self._prints) > PRINTS_MAX:
                     self._prints.popitem(last=False)
             return self._prints[job_id]
@@ -308,9 +308,9 @@ class ClusterSource:
 class LogTail:
     """The latest lines that a job's tasks have printed. For one thread at a time."""
 
-    def __init__(self, access: Session, job_id: str) -> None:
-        self._log = JobLog(access, job_id)
-        self._rest = ON_TERMINAL if access.is_embedded else f"map-reduce logs {short_id(job_id)}"
+    def __init__(self, session: Session, job_id: str) -> None:
+        self._log = JobLog(session, job_id)
+        self._rest = ON_TERMINAL if session.is_embedded else f"map-reduce logs {short_id(job_id)}"
         self._lines: list[LogLine] = []
         self._count = 0
 
@@ -350,13 +350,13 @@ def sort_jobs(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
 class JobViewCache:
     """A job whose page is open. For one thread at a time."""
 
-    def __init__(self, access: Session, source: HistorySource, job_id: str, command: str) -> None:
-        self._access = access
+    def __init__(self, session: Session, source: HistorySource, job_id: str, command: str) -> None:
+        self._session = session
         self._history = source
         self._job_id = job_id
         self._command = command
-        self._replicas = access.cluster.replicas
-        self._poller = JobPoller(access, job_id, None)
+        self._replicas = session.cluster.replicas
+        self._poller = JobPoller(session, job_id, None)
         self._tally, self._figures = Tally(), Figures()
         self._totals_at_s = 0.0  # when the sums came, in seconds since 1970
         self._next_totals_s = 0.0  # when to ask for the sums again
@@ -389,7 +389,7 @@ class JobViewCache:
         if self._totals_at_s and time.time() - self._totals_at_s > TOTALS_OLD_S:
             job_view["totals_at_s"] = self._totals_at_s
         if status.waiting_for:
-            members = [str(member) for member in self._access.last_members]
+            members = [str(member) for member in self._session.last_members]
             job_view["waiting_for"] = [format_missing_nodes(status.waiting_for, members)]
         if has_ended and job_view["timeline"] is not None:
             self._ended = job_view
@@ -415,7 +415,7 @@ class JobViewCache:
         if start_s < self._next_tasks_s and status.progress.phase not in ENDED:
             return self._last_tasks
         try:
-            reply = self._access.peers.request(
+            reply = self._session.peers.request(
                 status.master.address, GetTasks(self._job_id), JobTasks, NoJob
             )
         except ClusterError:  # a node of an older version, or one that is about to stop

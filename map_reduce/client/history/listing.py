@@ -49,10 +49,10 @@ def past_jobs(source: HistorySource, count: float = math.inf) -> list[JobInfo]:
     return [_to_job_info(line) for line in list_past_lines(source, count)]
 
 
-def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
+def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
     """Return the running jobs, then the ended ones, the latest first. Raises ClusterError."""
-    current = list_cluster_jobs(access)
-    past = {info.id: info for info in past_jobs(ClusterHistory(access), len(current) + past_max)}
+    current = list_cluster_jobs(session)
+    past = {info.id: info for info in past_jobs(ClusterHistory(session), len(current) + past_max)}
     jobs = []
     for job in current:
         ended = past.pop(job.id, None)
@@ -109,7 +109,7 @@ def format_job_list(
         jobs = past_jobs(open_script_history(), past_max)
     else:
         try:
-            access = open_cluster(address, certs)
+            session = open_cluster(address, certs)
         except NoNodeError as error:
             jobs = (
                 past_jobs(open_script_history(), past_max)
@@ -120,9 +120,9 @@ def format_job_list(
                 raise
             note = f"{error}\n\nthese jobs ran inside scripts:\n\n"
         else:
-            with access, explaining_outage(access):
-                jobs = all_jobs(access, past_max) if past_max else list_cluster_jobs(access)
-                health = health if as_json else check_health(access)
+            with session, explaining_outage(session):
+                jobs = all_jobs(session, past_max) if past_max else list_cluster_jobs(session)
+                health = health if as_json else check_health(session)
     if as_json:
         return msgspec.json.format(msgspec.json.encode(jobs), indent=1).decode()
     more = ""

@@ -52,9 +52,9 @@ class JobLog:
         silent: nodes that did not answer last time; their lines are missing.
     """
 
-    def __init__(self, access: Session, job_id: str) -> None:
+    def __init__(self, session: Session, job_id: str) -> None:
         self.silent: list[str] = []
-        self._access = access
+        self._session = session
         self._job_id = job_id
         self._upto: dict[Address, int] = {}
         self._asked_s: dict[Address, float] = {}
@@ -73,9 +73,9 @@ class JobLog:
         problems: list[str] = []
         self.silent = []
         if asked_max is None:
-            members = self._access.members()  # also those that joined a moment ago
+            members = self._session.members()  # also those that joined a moment ago
         else:
-            members = self._access.recent_members()
+            members = self._session.recent_members()
             by_age = sorted(members, key=lambda member: self._asked_s.get(member.address, 0.0))
             members = tuple(by_age[:asked_max])
         for member in members:
@@ -99,7 +99,7 @@ class JobLog:
 
     def follow(self) -> Iterator[list[LogLine]]:
         """Yield new lines until the job has ended. Raises as :meth:`fetch_new`."""
-        poller = JobPoller(self._access, self._job_id, None)
+        poller = JobPoller(self._session, self._job_id, None)
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
         ended = False
         while not ended:
@@ -116,7 +116,7 @@ class JobLog:
         more = True
         while more:
             upto = self._upto.get(address, 0)
-            reply = self._access.peers.request(address, GetOutput(self._job_id, upto), TaskOutput)
+            reply = self._session.peers.request(address, GetOutput(self._job_id, upto), TaskOutput)
             if reply.cut and reply.lines:
                 yield _omission_notice(reply.lines[0], reply.cut)
             yield from reply.lines
@@ -145,8 +145,8 @@ def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, fo
 def _print_from_cluster(
     address: str | None, certs: str | Path | None, prefix: str, *, follow: bool
 ) -> None:
-    with open_cluster(address, certs) as access:
-        job_log = JobLog(access, find_any_job(access, prefix))
+    with open_cluster(address, certs) as session:
+        job_log = JobLog(session, find_any_job(session, prefix))
         for lines in job_log.follow() if follow else [job_log.fetch_new()]:
             for line in lines:
                 print(printable(str(line).expandtabs()))

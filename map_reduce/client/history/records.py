@@ -185,7 +185,7 @@ class JobRecord:
         return "\n".join(lines)
 
 
-def find_cluster_record(access: Session, prefix: str) -> JobRecord:
+def find_cluster_record(session: Session, prefix: str) -> JobRecord:
     """Return what a cluster knows of the job whose id starts with ``prefix``.
 
     Raises:
@@ -193,14 +193,14 @@ def find_cluster_record(access: Session, prefix: str) -> JobRecord:
         ConfigError: several ids start so; the message names them.
         ClusterError: no node answers.
     """
-    source = ClusterHistory(access)
-    job_id = find_any_job(access, prefix)
-    replicas = access.cluster.replicas
+    source = ClusterHistory(session)
+    job_id = find_any_job(session, prefix)
+    replicas = session.cluster.replicas
     past = find_past_job(source, job_id)
     if past is not None:
         return _to_record(past, replicas)
     try:
-        status = JobPoller(access, job_id, None).status(tally=True)
+        status = JobPoller(session, job_id, None).status(tally=True)
     except JobLostError:
         raise _unknown_job_error(prefix) from None
     now_s, progress = time.time(), status.progress
@@ -211,12 +211,12 @@ def find_cluster_record(access: Session, prefix: str) -> JobRecord:
     return _to_record(msgspec.structs.replace(status_to_past_job(status), **times), replicas)
 
 
-def find_any_job(access: Session, prefix: str) -> str:
+def find_any_job(session: Session, prefix: str) -> str:
     """Return the id of a job that the cluster has or remembers.
 
     Raises as :func:`find_cluster_record`.
     """
-    return _resolve_prefix(ClusterHistory(access), prefix, lambda: list_cluster_jobs(access))
+    return _resolve_prefix(ClusterHistory(session), prefix, lambda: list_cluster_jobs(session))
 
 
 def find_script_record(prefix: str) -> JobRecord:
@@ -232,24 +232,24 @@ def find_job_record(
     address: str | None,
     certs: str | Path | None,
     prefix: str,
-    on_connect: Callable[[Session], None] = lambda access: None,
+    on_connect: Callable[[Session], None] = lambda session: None,
 ) -> JobRecord:
     """Return what ``map-reduce show`` prints, about a job of the cluster, or else of a script."""
     try:
-        access = open_cluster(address, certs)
+        session = open_cluster(address, certs)
     except NoNodeError:
         if not no_cluster_is_named(address):
             raise
         return find_script_record(prefix)
     try:
-        on_connect(access)
-        return find_cluster_record(access, prefix)
+        on_connect(session)
+        return find_cluster_record(session, prefix)
     except JobLostError:
         if not no_cluster_is_named(address):
             raise
         return find_script_record(prefix)
     finally:
-        access.close()
+        session.close()
 
 
 def _resolve_prefix(

@@ -46,8 +46,8 @@ class ClusterHistory:
         ClusterError: from each method, if no node answers.
     """
 
-    def __init__(self, access: Session) -> None:
-        self._access = access
+    def __init__(self, session: Session) -> None:
+        self._session = session
         self._best_informed: Address | None = None
 
     def list_jobs(self, message: ListPastJobs) -> PastJobLines:
@@ -55,11 +55,11 @@ class ClusterHistory:
         node."""
         best: PastJobLines | None = None
         problems: list[str] = []
-        addresses = [member.address for member in self._access.recent_members()]
+        addresses = [member.address for member in self._session.recent_members()]
         asks_left = ASKED_MAX if self._best_informed is None else 1
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
-                reply = self._access.peers.request(address, message, PastJobLines)
+                reply = self._session.peers.request(address, message, PastJobLines)
             except ProtocolError:  # a node of a version that remembers nothing
                 reply = PastJobLines((), False)
             except ClusterError as error:
@@ -78,9 +78,9 @@ class ClusterHistory:
         """Return the answer of the first node that knows all these jobs, or else of the last
         node."""
         reply, problems = None, []
-        for member in self._access.members():
+        for member in self._session.members():
             try:
-                reply = self._access.peers.request(member.address, message, PastJobs)
+                reply = self._session.peers.request(member.address, message, PastJobs)
             except ProtocolError:
                 reply = reply or PastJobs(())
             except ClusterError as error:

@@ -83,7 +83,7 @@ class InputSplitter:
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         slots: int,
         put: Callable[[bytes], BlockRef],
         check: Callable[[], object],
@@ -91,7 +91,7 @@ class InputSplitter:
         numbered: bool = True,
         stable: bool = False,
     ) -> None:
-        self._access = access
+        self._session = session
         self._slots = slots
         self._put = put
         self._check = check
@@ -116,10 +116,10 @@ class InputSplitter:
         if source.format.rows.kind in KINDS_WITH_PARTS:
             from map_reduce.client.inputs.recognition import part_notices
 
-            part_notices.tell_chosen_part(self._access, source)
+            part_notices.tell_chosen_part(self._session, source)
         if not source.pipes:
             return source
-        self._access.expect_work()
+        self._session.expect_work()
         self._check()
         return self._store_files(source)
 
@@ -175,7 +175,7 @@ class InputSplitter:
         self, source: ItemInput, contents: list[SplitContent | None]
     ) -> Iterator[InlineItems]:
         """Yield the chunks; if they are stable, add the content of each to ``contents``."""
-        items_per_chunk = self._access.cluster.items_per_chunk
+        items_per_chunk = self._session.cluster.items_per_chunk
         if not self._stable:
             yield from item_chunks(source, self._slots, items_per_chunk)
             return
@@ -194,7 +194,7 @@ class InputSplitter:
             small.append(chunk)
             size_bytes += len(chunk.data)
             if len(small) == 2:
-                self._access.expect_work()
+                self._session.expect_work()
             if size_bytes > SPEC_INLINE_BYTES_MAX:
                 break
         else:
@@ -233,7 +233,7 @@ class InputSplitter:
                 unread.append(block)
             else:
                 if lasting or files.pipes:  # other files were looked at when the job began
-                    tell_recognised(self._access, block.path, describe_guesses(block.format))
+                    tell_recognised(self._session, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
                     contents.append(file_parts.describe_block(block))
@@ -264,7 +264,7 @@ class InputSplitter:
     def _find_readers(self, stamps: tuple[FileStamp, ...]) -> tuple[Member, ...]:
         """Return the nodes that read the files themselves; none if the files have to be sent."""
         readers = []
-        for member in self._access.with_retries(self._access.members):
+        for member in self._session.with_retries(self._session.members):
             try:
                 if not self._can_read_files(member, stamps):
                     return ()
@@ -278,7 +278,7 @@ class InputSplitter:
     def _can_read_files(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
-            if not self._access.peers.request(member.address, message, FilesSeen).all_seen:
+            if not self._session.peers.request(member.address, message, FilesSeen).all_seen:
                 return False
         return True
 

@@ -535,7 +535,7 @@ class Pipeline(Generic[T_co]):
         """Return the pipeline with one more step, which can also take the items of ``other``."""
         inputs, options = [self._step], self._options
         if other is not ...:
-            if not isinstance(other, Pipeline) or other._runner.access is not self._runner.access:
+            if not isinstance(other, Pipeline) or other._runner.session is not self._runner.session:
                 raise ConfigError(
                     f"{name} needs a pipeline of the same ServerInterface, not {shown(other)}; "
                     "make one with server.read(data)"

@@ -115,7 +115,7 @@ class PipelineHandle(JobControl, Generic[T]):
         if saved_as:
             self._reader.check_files_match(status, format, by_key=False)
             files = saving.save_parts(
-                self._reader.parts(status), destination, saved_as, self._access, header
+                self._reader.parts(status), destination, saved_as, self._session, header
             )
         elif self._is_as_job:
             files = save.save((), destination, format or default, header=header)
@@ -156,7 +156,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
         for part in parts:
-            for keys, values in read_part_lists(part, self._access, self.id):
+            for keys, values in read_part_lists(part, self._session, self.id):
                 yield zip(keys, values, strict=True) if keys else values
 
     def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:

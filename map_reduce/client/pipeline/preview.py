@@ -124,7 +124,7 @@ class _Preview:
         losses = {tally.total_loss for _, tally in self._tallies.values()}
         loss = "" if has_items else losses.pop() if len(losses) == 1 else "items"
         tally = replace(total.shown(), total_loss=loss)
-        for subject, text in list_warnings(job_id, tally, self._runner.access.flags):
+        for subject, text in list_warnings(job_id, tally, self._runner.session.flags):
             warn(text, subject=subject)
 
     def close(self) -> None:
@@ -167,7 +167,7 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
-                feed, data = recognise_feed(self._runner.access, feed, data)
+                feed, data = recognise_feed(self._runner.session, feed, data)
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled
                         self._tell_guesses(pieces)
@@ -176,7 +176,7 @@ class _Preview:
     def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
             if isinstance(piece, cutting.TextBlock):
-                tell_recognised(self._runner.access, piece.path, describe_guesses(piece.format))
+                tell_recognised(self._runner.session, piece.path, describe_guesses(piece.format))
 
     def _split_earlier(self, number: int, earlier: int) -> Iterator[PartItems]:
         """Yield the items of an earlier stage: as many as may be enough, and then ever more."""

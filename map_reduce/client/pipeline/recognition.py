@@ -20,7 +20,7 @@ from map_reduce.execution.pipeline.plan import (
 from map_reduce.session.cluster import Session
 
 
-def recognise_feed(access: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
+def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
     """Return a feed and the source that it reads. A sample of the source says nothing about items
     that a step has changed, so only filters can stand before the ready-made step."""
     if feed.operations and isinstance(first := feed.operations[0], PlaceRecords):
@@ -31,8 +31,8 @@ def recognise_feed(access: Session, feed: Feed, data: AnyInput) -> tuple[Feed, A
     steps = feed.operations
     index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
     if index is None or not isinstance(step := steps[index], ApplyReadyMade):
-        return feed, recognise_inputs(access, [data])[0][0]
-    [data], function = recognise_inputs(access, [data], step.ready_made)
+        return feed, recognise_inputs(session, [data])[0][0]
+    [data], function = recognise_inputs(session, [data], step.ready_made)
     steps = (*steps[:index], replace(step, ready_made=function), *steps[index + 1 :])
     return replace(feed, operations=steps), data
 
@@ -42,7 +42,7 @@ def _can_change_items(step: ItemOperation) -> bool:
 
 
 def recognise_plan(
-    access: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
+    session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[PipelinePlan, list[AnyInput]]:
     """Return a plan and its sources, after :func:`recognise_feed` for each feed that reads one."""
     inputs, stages = [*sources], []
@@ -51,7 +51,7 @@ def recognise_plan(
         for feed in stage.feeds:
             if not feed.input.stage:
                 number = feed.input.source
-                feed, inputs[number] = recognise_feed(access, feed, inputs[number])
+                feed, inputs[number] = recognise_feed(session, feed, inputs[number])
             feeds.append(feed)
         stages.append(replace(stage, feeds=tuple(feeds)))
     return replace(plan, stages=tuple(stages)), inputs

@@ -42,14 +42,14 @@ class PipelineRunner:
 
     def __init__(
         self,
-        access: Session,
+        session: Session,
         *,
         show_progress: bool | None,
         keeper: object,
         store: Callable[[Any, bool], Dataset],
         on_start: Callable[[JobControl], None],
     ) -> None:
-        self.access = access
+        self.session = session
         self._show_progress = show_progress
         self._keeper = keeper
         self._store = store
@@ -70,7 +70,7 @@ class PipelineRunner:
 
     def start(self, planned: Planned, options: Options, name: str = "") -> PipelineHandle[Any]:
         """Submit a plan. Raises as ``ServerInterface.startup``."""
-        self.access.check_usable()
+        self.session.check_usable()
         sources = cast("Sequence[PipelineSource]", planned.sources)
         names: dict[str, str] = {}
         with contextlib.ExitStack() as pins:
@@ -81,12 +81,12 @@ class PipelineRunner:
             stored = [source.stored for source in sources if source.stored is not None]
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
-            plan, inputs = recognise_plan(self.access, planned.plan, inputs)
+            plan, inputs = recognise_plan(self.session, planned.plan, inputs)
             return self.submit(plan, inputs, options, name, stored, source_names)
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
-        self.access.check_usable()
+        self.session.check_usable()
         plan, sources = planned.plan, cast("Sequence[PipelineSource]", planned.sources)
         for source in sources:
             if source.size_bytes() == math.inf:  # reading it could use it up, or wait for a job
@@ -98,10 +98,10 @@ class PipelineRunner:
             _in_whole_batches(plan, number, source.describe(options.skip is not None, names))
             for number, source in enumerate(sources)
         ]
-        plan, inputs = recognise_plan(self.access, plan, inputs)
+        plan, inputs = recognise_plan(self.session, plan, inputs)
         name, source_names = name_plan(plan, sources[0].name), [source.name for source in sources]
-        cache = reuse.PipelineCache(self.access, plan, inputs, source_names, options, name)
-        return cache.forecast(self.access.capacity()[0])
+        cache = reuse.PipelineCache(self.session, plan, inputs, source_names, options, name)
+        return cache.forecast(self.session.capacity()[0])
 
     def submit(
         self,
@@ -130,17 +130,17 @@ class PipelineRunner:
                     from map_reduce.client.cache import reuse
 
                     cache = reuse.PipelineCache(
-                        self.access, plan, inputs, source_names, options, job.name
+                        self.session, plan, inputs, source_names, options, job.name
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))
                     stages = stages._replace(stages=keyed, plan_cache=cache.prepare)
-                submitted = submit(self.access, job, inputs, *self.access.capacity(), stages)
+                submitted = submit(self.session, job, inputs, *self.session.capacity(), stages)
             except FunctionError:
                 _name_unpicklable_step(plan)
                 raise
             pins.pop_all()
         handle: PipelineHandle[Any] = PipelineHandle(
-            self.access,
+            self.session,
             submitted,
             job.name,
             show_progress=self._show_progress,
@@ -155,7 +155,7 @@ class PipelineRunner:
     def attach(self, submitted: SubmittedJob, name: str) -> PipelineHandle[Any]:
         """Return a handle for a pipeline that the cluster already has."""
         return PipelineHandle(
-            self.access, submitted, name, show_progress=self._show_progress, keeper=self._keeper
+            self.session, submitted, name, show_progress=self._show_progress, keeper=self._keeper
         )
 
 

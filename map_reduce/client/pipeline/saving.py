@@ -22,7 +22,7 @@ def save_parts(
     parts: Iterable[OutputPart],
     destination: Destination,
     format: str,
-    access: Session,
+    session: Session,
     header: Header = None,
 ) -> list[Any]:
     """Fetch each part that has items into its own file, and return the paths or addresses in order.
@@ -33,7 +33,7 @@ def save_parts(
     if not filled:
         return save_items((), destination, format, header)
     rule = JOB if filled[0].is_as_job else PIPELINE
-    return save_task_files(filled, destination, format, access, header, rule)
+    return save_task_files(filled, destination, format, session, header, rule)
 
 
 def save_items(

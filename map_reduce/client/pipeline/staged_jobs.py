@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def submit_in_stages(
-    access: Session,
+    session: Session,
     job: Job,
     sources: Sequence[Any],
     slots: int,
@@ -55,7 +55,7 @@ def submit_in_stages(
 
         calls = cached_calls.describe_calls(CALL_STAGE, "map", job.map, cache)
         limits = replace(limits, cache_key=calls.key)
-        plan_cache = partial(_plan_cache, access, job.name, calls)
+        plan_cache = partial(_plan_cache, session, job.name, calls)
     samples = (CALL_STAGE,) if job.sort else ()
     stages = (
         Stage(
@@ -71,14 +71,14 @@ def submit_in_stages(
     staged = Job(program, partial(functions.reduce), None, job.name, job.options)
     hidden = PipelineStages(stages, numbered=True, plan_cache=plan_cache, is_hidden=True)
     try:
-        return submit(access, staged, sources, slots, loads, hidden)
+        return submit(session, staged, sources, slots, loads, hidden)
     except FunctionError:
         pickle_functions(job)  # if one of these is the reason, this error names it
         raise
 
 
 def _plan_cache(
-    access: Session,
+    session: Session,
     job_name: str,
     calls: cached_calls.CachedCalls,
     split_input: SplitInput,
@@ -87,6 +87,6 @@ def _plan_cache(
 ) -> CachePlan:
     """Only the results of the calls are cached: the other stages run none of the user's map."""
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
-    change = calls.describe_change(access.cache, job_name)
-    calls.note_run(access.cache, job_name, job_id)
+    change = calls.describe_change(session.cache, job_name)
+    calls.note_run(session.cache, job_name, job_id)
     return CachePlan((), tuple(sorted({*tokens, *calls.fingerprint.tokens})), change)

@@ -33,7 +33,7 @@ class BadRecords:
     The records need not fit in memory together.
     """
 
-    def __init__(self, access: Session, tally: Tally) -> None:
+    def __init__(self, session: Session, tally: Tally) -> None:
         """Fetch the records. Users get this object from :meth:`JobHandle.bad_records`."""
         self._count = tally.records_skipped + tally.keys_skipped
         self._lock = threading.Lock()  # guards the file's position
@@ -45,18 +45,18 @@ class BadRecords:
             raise JobError("this job ran in a version that kept only the records of job.skipped")
         try:
             with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
-                self._fetch(access, tally, Path(folder, "block"))
+                self._fetch(session, tally, Path(folder, "block"))
         except OSError as error:
             raise OutputError(f"bad records cannot be kept in a temporary file: {error}") from error
 
-    def _fetch(self, access: Session, tally: Tally, path: Path) -> None:
+    def _fetch(self, session: Session, tally: Tally, path: Path) -> None:
         blocks = tally.bad_blocks
         if tally.bad_list is not None:
-            listed = fetch_result(tally.bad_list, path, access).read_bytes()
+            listed = fetch_result(tally.bad_list, path, session).read_bytes()
             blocks = msgpack_decoder(tuple[BlockRef, ...]).decode(listed)
         for ref in blocks:
             path.unlink(missing_ok=True)
-            with open(fetch_result(ref, path, access), "rb") as block:
+            with open(fetch_result(ref, path, session), "rb") as block:
                 shutil.copyfileobj(block, self._file)
 
     def __repr__(self) -> str:

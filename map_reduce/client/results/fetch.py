@@ -27,18 +27,18 @@ from map_reduce.shipping.items import unpickle_next
 ResultPairs = list[tuple[Any, Any]]
 
 
-def read_part_lists(part: OutputPart, access: Session, job_id: str) -> Iterator[Lists]:
+def read_part_lists(part: OutputPart, session: Session, job_id: str) -> Iterator[Lists]:
     """Yield one task's results, at most some tens of thousands at a time.
 
     Raises:
         UserCodeError: the results do not unpickle in this process.
         ClusterError: no node that answers has the results.
     """
-    with _open_part(part, access) as file:
+    with _open_part(part, session) as file:
         yield from read_result_lists(file, job_id, unpickle_next)
 
 
-def fetch_result(ref: BlockRef, path: Path, access: Session) -> Path:
+def fetch_result(ref: BlockRef, path: Path, session: Session) -> Path:
     """Write a part of a job's results to ``path`` and return it.
 
     Raises:
@@ -46,39 +46,39 @@ def fetch_result(ref: BlockRef, path: Path, access: Session) -> Path:
         ClusterError: no node that answers has the results.
     """
     try:
-        return access.blocks.fetch(ref, path)
+        return session.blocks.fetch(ref, path)
     except BlockMissingError:
         with contextlib.suppress(ClusterError):
-            JobPoller(access, names.job_of(ref.name), None).status()
+            JobPoller(session, names.job_of(ref.name), None).status()
         raise
 
 
 @contextlib.contextmanager
-def _open_part(part: OutputPart, access: Session) -> Iterator[BinaryIO]:
+def _open_part(part: OutputPart, session: Session) -> Iterator[BinaryIO]:
     if part.ref is None:
         yield io.BytesIO(part.inline)
         return
     import tempfile  # late: small results come with the job's end
 
     with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
-        path = fetch_result(part.ref, Path(folder) / "part", access)
+        path = fetch_result(part.ref, Path(folder) / "part", session)
         file = open(path, "rb")  # noqa: SIM115  it outlives its name, so nothing can be left behind
     with file:
         yield file
 
 
-def read_part_pairs(part: OutputPart, access: Session, job_id: str) -> Iterator[ResultPairs]:
+def read_part_pairs(part: OutputPart, session: Session, job_id: str) -> Iterator[ResultPairs]:
     """Yield one task's results in batches of pairs. Raises as :func:`read_part_lists`."""
-    for keys, values in read_part_lists(part, access, job_id):
+    for keys, values in read_part_lists(part, session, job_id):
         yield list(zip(keys, values, strict=True))
 
 
 def open_parts(
-    parts: Iterable[OutputPart], access: Session
+    parts: Iterable[OutputPart], session: Session
 ) -> Generator[tuple[BinaryIO, int], None, None]:
     """Yield each part's file, which is open until the next one, and its number of results."""
     for part in parts:
-        with _open_part(part, access) as file:
+        with _open_part(part, session) as file:
             yield file, part.records
 
 

@@ -22,8 +22,8 @@ PREVIEW_BYTES_MAX = 1 << 20
 class ResultReader:
     """Reads the results of one job. Each method takes the job's final status."""
 
-    def __init__(self, access: Session, job_id: str, monitor: JobMonitor) -> None:
-        self._access = access
+    def __init__(self, session: Session, job_id: str, monitor: JobMonitor) -> None:
+        self._session = session
         self._job_id = job_id
         self._monitor = monitor
 
@@ -40,7 +40,7 @@ class ResultReader:
     def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
         """Yield, for each part, an iterator over its batches of (key, value) pairs."""
         for part in self.parts(status):
-            yield read_part_pairs(part, self._access, self._job_id)
+            yield read_part_pairs(part, self._session, self._job_id)
 
     def preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
         """Return the first results, or none if much would have to be fetched for them."""
@@ -49,16 +49,16 @@ class ResultReader:
             return ()
         if part.ref and part.ref.size_bytes > PREVIEW_BYTES_MAX:
             return ()
-        return next(read_part_pairs(part, self._access, self._job_id), [])
+        return next(read_part_pairs(part, self._session, self._job_id), [])
 
     def read_dict(self, status: JobStatus) -> dict[Any, Any]:
         """Return all results. Raises UserCodeError if they do not unpickle in this process."""
-        with contextlib.closing(open_parts(self.parts(status), self._access)) as files:
+        with contextlib.closing(open_parts(self.parts(status), self._session)) as files:
             return read_result_dict(files, self._job_id, unpickle_next)
 
     def read_broadcast(self, status: JobStatus) -> Broadcast | BroadcastDict:
         """Return all results as a mapping that is cheap to send to workers."""
-        with contextlib.closing(open_parts(self.parts(status), self._access)) as files:
+        with contextlib.closing(open_parts(self.parts(status), self._session)) as files:
             parts = [(file.read(), records) for file, records in files]
         if all(are_plain(data) for data, _ in parts):
             return Broadcast(parts, self._job_id)

@@ -210,7 +210,7 @@ def save_task_files(
     parts: Iterable[OutputPart],
     destination: Destination,
     format: str,
-    access: Session,
+    session: Session,
     header: Header = None,
     rule: ColumnRule = JOB,
 ) -> list[Any]:
@@ -227,7 +227,7 @@ def save_task_files(
         parts = listed = [*parts]
     with destination:
         try:
-            written: NamedFiles = _fetch_parts(parts, destination, format, access)
+            written: NamedFiles = _fetch_parts(parts, destination, format, session)
             if listed:
                 written = align_if_needed(written, listed, format, header, rule)
             for name, _ in written:
@@ -259,21 +259,21 @@ def align_if_needed(
 
 
 def _fetch_parts(
-    parts: Iterable[OutputPart], destination: Destination, format: str, access: Session
+    parts: Iterable[OutputPart], destination: Destination, format: str, session: Session
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is fetched when it is asked for."""
     for number, part in enumerate(parts):
         name = part_name(number, format)
         path = destination.new(name)
-        _fetch_part(part, path, access)
+        _fetch_part(part, path, session)
         yield name, path
 
 
-def _fetch_part(part: OutputPart, path: Path, access: Session) -> None:
+def _fetch_part(part: OutputPart, path: Path, session: Session) -> None:
     path.write_bytes(part.inline)
     if part.ref is not None:
         own = path.stat()
-        fetch_result(part.ref, path, access)
+        fetch_result(part.ref, path, session)
         fetched = path.stat()  # it can be a hard link to a file of the node
         if (fetched.st_uid, fetched.st_gid) != (own.st_uid, own.st_gid):
             _take_ownership(path)

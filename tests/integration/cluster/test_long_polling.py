@@ -115,7 +115,7 @@ def access(
         yield ring_of(3)
         return
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
-        yield server._access
+        yield server._session
 
 
 def test_the_end_of_a_job_takes_as_many_requests_however_long_it_runs(
@@ -183,7 +183,7 @@ def test_more_clients_than_the_bound_wait_and_others_are_answered(
         ThreadPoolExecutor(count) as threads,
     ):
         job = server.startup([1], waiting_for(gate), total)
-        peers = server._access.peers
+        peers = server._session.peers
         answered = threading.Semaphore(0)
 
         def ask() -> JobStatus:
@@ -265,7 +265,7 @@ def test_the_master_goes_while_it_holds_a_request(
         ServerInterface(str(cluster.nodes[0].address), quiet=True, progress=False) as server,
         ThreadPoolExecutor(1) as threads,
     ):
-        noted = asked(server._access)
+        noted = asked(server._session)
         job = server.startup([1], waiting_for(gate), total)
         result = threads.submit(job.result, WAIT_S)
         assert noted.waits.wait(WAIT_S)
@@ -293,14 +293,14 @@ def wait(number, item):
 
 with ServerInterface(sys.argv[1], quiet=True, progress=False) as server:
     job = server.startup([1], wait, lambda key, values: sum(values))
-    real = server._access.peers.send
+    real = server._session.peers.send
 
     def send(peer, message, timeout_s=None):
         if getattr(message, "hold_s", 0):
             print("waits", flush=True)
         return real(peer, message, timeout_s)
 
-    server._access.peers.send = send
+    server._session.peers.send = send
     try:
         job.result()
     finally:

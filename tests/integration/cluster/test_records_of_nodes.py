@@ -19,7 +19,7 @@ def test_a_client_keeps_a_record_on_the_nodes(ring_of, size):
 
 
 def test_an_embedded_node_keeps_records(server):
-    records = server._access.records
+    records = server._session.records
     record = Birth(b"about", b"nonce", records.choose_members(identifier_of("a job"))).record()
     assert records.change(record, lambda value: b"kept").changed
     assert records.read(record).value == b"kept"

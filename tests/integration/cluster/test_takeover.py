@@ -52,7 +52,7 @@ def await_full_groups(cluster, server):
 
     def are_full():
         abouts = [
-            server._access.peers.request(node.address, GetNode(), NodeStatus)
+            server._session.peers.request(node.address, GetNode(), NodeStatus)
             for node in cluster.nodes
         ]
         return all(len(status.successors) == others for status in abouts)

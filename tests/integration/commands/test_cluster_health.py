@@ -60,7 +60,7 @@ def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsy
         monkeypatch.setattr(PyroTransport, "call", busy_and_full)
         expected = f"{address}: the disk is full"
         assert [problem.description for problem in server.health().problems] == [expected]
-        page = ClusterSource(server._access, "")
+        page = ClusterSource(server._session, "")
         for question in (f"job/{job.id}", "jobs", "ring"):
             view = page.answer(question)
             assert [problem["description"] for problem in view["health"]["problems"]] == [expected]
@@ -118,7 +118,7 @@ def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, cap
     monkeypatch.setattr(cluster.Session, "members", mock.Mock(side_effect=Unreachable("no ring")))
     with ServerInterface(address) as server:
         assert why in capsys.readouterr().err
-        page = ClusterSource(server._access, "")
+        page = ClusterSource(server._session, "")
         assert page.answer("ring")["health"]["problems"][0]["nodes"] == [address]
         with pytest.raises(Unreachable, match=why):
             page.answer("jobs")

@@ -32,7 +32,7 @@ def test_a_ring_in_order(ring_of: Any) -> None:
 
 
 def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None:
-    shown = ClusterSource(server._access, "here", lambda job_id: f"run {job_id[:4]}")
+    shown = ClusterSource(server._session, "here", lambda job_id: f"run {job_id[:4]}")
     job = server.startup(range(1, 5000), inverse, lambda key, values: sum(values), name="<b>")
     job.wait()
     done = told(shown, f"job/{job.id}")
@@ -58,17 +58,17 @@ def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None
 
 def test_a_job_that_nobody_knows(server: ServerInterface) -> None:
     with pytest.raises(JobLostError):
-        ClusterSource(server._access, "").answer(f"job/{'0' * 64}")
+        ClusterSource(server._session, "").answer(f"job/{'0' * 64}")
 
 
 @pytest.mark.parametrize("question", ["", "job/", "job/../ring", "ring/1", f"job/{'g' * 64}"])
 def test_there_are_no_other_questions(server: ServerInterface, question: str) -> None:
     with pytest.raises(KeyError):
-        ClusterSource(server._access, "").answer(question)
+        ClusterSource(server._session, "").answer(question)
 
 
 def test_a_job_whose_results_are_gone_is_remembered(server: ServerInterface) -> None:
-    shown = ClusterSource(server._access, "here")
+    shown = ClusterSource(server._session, "here")
     ids = []
     for last in (1, 0):
         job = server.startup([1, 2, last], inverse, lambda key, values: sum(values), name="again")
@@ -89,7 +89,7 @@ def test_the_page_gets_each_line_that_a_task_prints_once(server: ServerInterface
         print("looked at", item)
         return [(item, 1)]
 
-    shown = ClusterSource(server._access, "here")
+    shown = ClusterSource(server._session, "here")
     job = server.startup(["<b>"], talk, lambda key, values: sum(values))
     job.wait()
     for _ in range(2):

@@ -82,7 +82,7 @@ def test_it_has_no_results_to_fetch(
 
 def test_a_dataset_of_an_earlier_release_is_refused(owner: ServerInterface) -> None:
     # Its job had no input, and its specification did not list the blocks.
-    job_id = submission.submit(owner._access, launch.dataset_job("old", 60), [], slots=1).job_id
+    job_id = submission.submit(owner._session, launch.dataset_job("old", 60), [], slots=1).job_id
     with pytest.raises(JobError, match="dataset of an earlier version"):
         owner.read(owner.attach(job_id)).count()
 
@@ -94,8 +94,8 @@ def test_a_job_without_input_is_no_dataset(owner: ServerInterface) -> None:
 
 def test_a_job_whose_specification_is_lost_can_be_attached(owner: ServerInterface) -> None:
     job = owner.startup([], lambda key, value: [], reducers.sum)
-    submitted, status = launch.find_submitted(owner._access, job.id)
+    submitted, status = launch.find_submitted(owner._session, job.id)
     lost = replace(status, spec=replace(status.spec, name="0" * len(job.id)))
     for phase in ("waiting", "failed"):
         unfinished = replace(lost, progress=replace(status.progress, phase=phase))
-        assert attach_dataset(owner._access, submitted, unfinished) is None
+        assert attach_dataset(owner._session, submitted, unfinished) is None

@@ -94,7 +94,7 @@ def test_results_in_blocks_are_read_where_they_are_in_any_ring(ring_of, size):
 def on(access):
     """A client of a ring in memory, which nothing finds by an address."""
     server = ServerInterface.__new__(ServerInterface)
-    server._access, server._progress, server._last = access, False, None
+    server._session, server._progress, server._last = access, False, None
     server._lock, server._started = threading.Lock(), weakref.WeakSet()
     return server
 

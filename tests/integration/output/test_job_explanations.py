@@ -118,7 +118,7 @@ def test_a_finished_job_explains_its_measured_figures(server, text):
     assert report.stored_bytes >= after.input_bytes == after.splits.total
     assert json.loads(json.dumps(after.as_dict()))["splits"]["count"] == after.splits.count
     assert next(
-        info.report for info in list_cluster_jobs(server._access) if info.id == job.id
+        info.report for info in list_cluster_jobs(server._session) if info.id == job.id
     ).attempts
     assert sum(job.result().values()) == 3 * len(LINES)
     assert str(job.explain()).splitlines()[0] == "measured:"
@@ -136,7 +136,7 @@ def test_before_a_job_runs_it_is_estimated_from_a_sample(server, text):
         assert before.shuffled_bytes >= 0.8 * after.shuffled_bytes
         assert after.reduce_tasks.count <= before.reduce_tasks_max
         assert f"{before.splits.count} split" in str(before) or "one split" in str(before)
-    assert all(info.phase != "running" for info in list_cluster_jobs(server._access))
+    assert all(info.phase != "running" for info in list_cluster_jobs(server._session))
 
 
 def test_steps_datasets_and_sorting_are_estimated_too(server, text):

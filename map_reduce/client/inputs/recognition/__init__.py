@@ -33,10 +33,10 @@ def with_columns(data: Any, names: Sequence[str]) -> Any:
 
 
 def recognise_inputs(
-    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+    session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
     """Return described inputs and their map function, with what samples of the files show.
-    The user is told of it through ``access``."""
+    The user is told of it through ``session``."""
     has_findings = any(
         one.format.rows.kind == "csv"
         or (one.found_format and one.format.rows.kind not in KINDS_WITH_PARTS)
@@ -48,4 +48,4 @@ def recognise_inputs(
         return [*sources], function
     from map_reduce.client.inputs.recognition.samples import recognise  # late: few jobs need it
 
-    return recognise(access, sources, function)
+    return recognise(session, sources, function)

@@ -26,7 +26,7 @@ _FORMAT_NAMES = {
 
 
 def tell_recognised(
-    access: Session, path: str, findings: Iterable[str], *, has_others: bool = False
+    session: Session, path: str, findings: Iterable[str], *, has_others: bool = False
 ) -> None:
     """Print one line on standard error, with what the session has not told yet, unless it is quiet.
 
@@ -35,9 +35,9 @@ def tell_recognised(
         findings: each with the argument that overrides it, as in ``"cp1252 (encoding=)"``.
         has_others: whether some findings are about other files.
     """
-    new = [text for text in findings if f"{path}: {text}" not in access.notices]
-    if new and not access.is_quiet and sys.stderr is not None:
-        access.notices.update(f"{path}: {text}" for text in new)
+    new = [text for text in findings if f"{path}: {text}" not in session.notices]
+    if new and not session.is_quiet and sys.stderr is not None:
+        session.notices.update(f"{path}: {text}" for text in new)
         place = f"{path} and other files" if has_others else path
         print(f"map-reduce: recognised in {place}: {'; '.join(new)}", file=sys.stderr)
 

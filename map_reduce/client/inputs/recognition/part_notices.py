@@ -13,9 +13,9 @@ from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.session.cluster import Session
 
 
-def tell_chosen_part(access: Session, files: FileInput) -> None:
+def tell_chosen_part(session: Session, files: FileInput) -> None:
     """Tell what the reader chooses in the first file, unless that can be read only once."""
-    if access.is_quiet or not files.paths or files.paths[0] in files.pipes:
+    if session.is_quiet or not files.paths or files.paths[0] in files.pipes:
         return
     with suppress(InputError, OSError):  # the job reads the entire file and reports the error
         with open_input(files.paths[0], files) as (_, whole, _):
@@ -27,4 +27,4 @@ def tell_chosen_part(access: Session, files: FileInput) -> None:
                 if isinstance(text.pieces, ConvertedText):
                     next(iter(text.pieces), None)
                     findings += text.pieces.findings
-                tell_recognised(access, text.path, findings)
+                tell_recognised(session, text.path, findings)

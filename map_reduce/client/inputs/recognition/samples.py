@@ -67,7 +67,7 @@ class _FileSample(NamedTuple):
 
 
 def recognise(
-    access: Session | None, sources: Sequence[AnyInput], function: Any = None
+    session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
     """Return the inputs and their map function with what was recognised, and tell the user."""
     fields = function if type(function) is Fields else None
@@ -88,11 +88,11 @@ def recognise(
         mark = _find_given_mark(sources) or _choose_mark(samples, [fields], findings)
         mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
-    _tell(access, findings)
+    _tell(session, findings)
     return [*sources], function
 
 
-def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields]) -> str:
+def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]) -> str:
     """Return one decimal mark for the values of several functions. The user is told of it in
     the line of the next :func:`recognise`."""
     if files.format.rows.kind not in _SAMPLED_KINDS:
@@ -100,7 +100,7 @@ def recognise_mark(access: Session, files: FileInput, columns: Sequence[Fields])
     samples = [*_sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
     mark = _choose_mark(samples, columns, findings)
-    access.untold_findings |= findings
+    session.untold_findings |= findings
     return mark
 
 
@@ -120,11 +120,11 @@ def _describe(
     return findings
 
 
-def _tell(access: Session | None, findings: dict[str, str]) -> None:
-    if access is not None and (findings := access.untold_findings | findings):
-        access.untold_findings = {}
+def _tell(session: Session | None, findings: dict[str, str]) -> None:
+    if session is not None and (findings := session.untold_findings | findings):
+        session.untold_findings = {}
         first, *others = dict.fromkeys(findings.values())
-        tell_recognised(access, first, findings, has_others=bool(others))
+        tell_recognised(session, first, findings, has_others=bool(others))
 
 
 def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
