@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -106,9 +107,11 @@ def is_numbered(split: Split) -> bool:
     return not isinstance(split, FileText) or split.is_numbered
 
 
+@lru_cache(maxsize=16)  # map can ask for the origin of each record
 def _lines_before(split: Split) -> int | None:
     from map_reduce.readers.split_reader import lines_before  # late: it loads the readers
 
+    assert isinstance(split, FileText)
     return lines_before(split)
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Generator, Iterable, Iterator
-from functools import lru_cache
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -327,7 +326,6 @@ class SplitStream:
         return True
 
 
-@lru_cache(maxsize=16)
 def lines_before(split: FileText) -> int | None:
     """Return the number of lines before a part of a file; None if that would take long.
 

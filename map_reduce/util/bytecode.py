@@ -3,7 +3,7 @@ does it set?
 
 Instructions change with each version of Python, so no other module reads them. This one leaves the
 decoding to :mod:`dis`, and uses the values that ``dis`` reports. Raw bytes only tell it quickly
-that an operation is absent.
+which operations there are.
 
 A function reads one code object, unless it says that it includes the code that is defined in it.
 """
@@ -104,7 +104,8 @@ class CodeFacts(NamedTuple):
     """The names that it passes to ``import_module``; None for one that is computed."""
 
 
-def _decode(code: types.CodeType) -> list[dis.Instruction]:
+@functools.lru_cache(maxsize=32)  # it is slow, and several questions follow each other
+def _decode(code: types.CodeType) -> Sequence[dis.Instruction]:
     return [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
 
 
@@ -167,7 +168,7 @@ def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
 
 def is_raise(code: types.CodeType, offset: int) -> bool:
     """Whether the instruction at this offset is a ``raise`` statement."""
-    return any(step.offset == offset and step.opname == "RAISE_VARARGS" for step in _decode(code))
+    return code.co_code[offset] == dis.opmap["RAISE_VARARGS"]
 
 
 @functools.lru_cache(maxsize=256)

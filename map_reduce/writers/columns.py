@@ -54,6 +54,7 @@ class ColumnRule:
 
     Attributes:
         divided_values: the sequences that get a column for each element, if they are the value.
+            Without joins, the same applies to the key.
         has_joins: whether a pair can be that of a join, with a missing side or further pairs.
         repeated_name: the pattern for the name of a column whose field is that of an earlier one.
         has_header: whether CSV has a header by default. The tasks then write it themselves.
@@ -133,7 +134,7 @@ def split_pair(key: Any, value: Any, rule: ColumnRule) -> ResultRow:
     """Return the columns and the cells of a result. Raises as :func:`split`."""
     if rule.has_joins:
         return _split_join(key, value, "", rule)
-    key_columns, key_cells = split(key, "key", "key")
+    key_columns, key_cells = split(key, "key", "key", rule.divided_values)
     columns, cells = split(value, "value", "value", rule.divided_values)
     return key_columns + columns, key_cells + cells
 

@@ -11,6 +11,7 @@ import pytest
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.finding.local_search import expand_pattern
+from map_reduce.client.inputs.finding.patterns import PathPattern
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
@@ -156,3 +157,19 @@ def test_files_that_cannot_be_read_may_be_left_out(logs: Path) -> None:
     source = describe_input(Files("logs/c.log", "logs/none.log"), skip_unreadable=True)
     assert isinstance(source, FileInput)
     assert [file.path for file in source.unread] == [os.path.abspath("logs/none.log")]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("*.log", ["a.log"]),
+        (".*", [".b.log"]),
+        ("**", ["a.log", "A.LOG"]),
+        ("**/**/*.log", ["a.log"]),
+        ("*/*.log", []),
+    ],
+)
+def test_names_match_together_as_one_by_one(pattern: str, expected: list[str]) -> None:
+    wanted, names = PathPattern(pattern.split("/")), ["a.log", ".b.log", "A.LOG"]
+    assert wanted.filter_names(names) == expected
+    assert [name for name in names if wanted.matches([name])] == expected

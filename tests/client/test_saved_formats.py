@@ -71,6 +71,14 @@ def test_semicolons_are_quoted() -> None:
     assert result_encoder("csv")("a;=1+1", 1) == '"a;=1+1",1\n'
 
 
+def test_a_key_that_is_a_list_gets_a_column_for_each_element() -> None:
+    class Route(list[str]):
+        def __hash__(self) -> int:
+            return hash(tuple(self))
+
+    assert result_encoder("csv")(Route(["Oslo", "Rome"]), 3) == "Oslo,Rome,3\n"
+
+
 class Colour(enum.Enum):
     RED = "red"
 

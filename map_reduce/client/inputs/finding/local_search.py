@@ -90,9 +90,10 @@ def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
     folders = [(os.sep if os.path.isabs(pattern) else "", patterns.PathPattern(parts))]
     while folders:
         folder, wanted = folders.pop()
-        for name, is_folder in _entries(folder, wanted.first_parts()).items():
-            if wanted.matches((name,)):
-                yield os.path.join(folder, name)
+        entries = _entries(folder, wanted.first_parts())
+        for name in wanted.filter_names(entries):
+            yield os.path.join(folder, name)
+        for name, is_folder in entries.items():
             if is_folder and wanted.enters((name,)):
                 path = os.path.join(folder, name)
                 is_link = os.path.islink(path)

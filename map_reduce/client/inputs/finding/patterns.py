@@ -7,9 +7,9 @@ for links to folders, as in bash.
 from __future__ import annotations
 
 import copy
+import fnmatch
 import re
-from collections.abc import Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Iterable, Sequence
 
 TEMPORARY = "_temporary"
 """The folder in which Spark and Hadoop keep the output of unfinished and failed tasks."""
@@ -49,6 +49,13 @@ class PathPattern:
         """Whether a file with this path matches."""
         return len(self._parts) in self._positions(path)
 
+    def filter_names(self, names: Iterable[str]) -> list[str]:
+        """Return the names in the folder itself that match. It is faster than asking for each."""
+        if len(self._parts) - 1 not in self._start:
+            return []
+        part = self.file_name
+        return [name for name in fnmatch.filter(names, part) if _is_visible(name, part)]
+
     def enters(self, folder: Sequence[str]) -> bool:
         """Whether files below this folder can match."""
         return any(at < len(self._parts) for at in self._positions(folder))
@@ -71,8 +78,8 @@ class PathPattern:
                 at if part == "**" else at + 1
                 for at, part in enumerate(self._parts)
                 if at in positions
-                and fnmatchcase(name, part)
-                and (part.startswith(".") or not _is_hidden(name))
+                and fnmatch.fnmatchcase(name, part)
+                and _is_visible(name, part)
                 and not (is_link and part == "**")
             }
         )
@@ -85,9 +92,10 @@ class PathPattern:
         return positions
 
 
-def _is_hidden(name: str) -> bool:
-    """A single dot is not hidden: an upload of ``./a.txt`` leaves it in the key."""
-    return name.startswith(".") and name != "."
+def _is_visible(name: str, part: str) -> bool:
+    """Whether a name is not hidden from this part of a pattern. A single dot is never hidden: an
+    upload of ``./a.txt`` leaves it in the key."""
+    return not name.startswith(".") or name == "." or part.startswith(".")
 
 
 def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
