@@ -83,11 +83,6 @@ class Noted:
     note: list[int] = field(default_factory=list, compare=False)
 
 
-@dataclass
-class Loose:
-    x: Any
-
-
 class Plain:
     pass
 

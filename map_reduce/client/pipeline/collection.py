@@ -80,7 +80,11 @@ class Pipeline(Generic[T_co]):
     """Items, and steps on them that have not run yet. Get one from :meth:`ServerInterface.read`.
 
     A pipeline means what the same steps mean on a list. Each step returns a new pipeline, and each
-    action, such as :meth:`collect`, runs it from its input.
+    action, such as :meth:`collect`, runs it from its input. In the examples, ``server`` is a
+    :class:`ServerInterface`.
+
+    >>> server.read(range(5)).filter(lambda n: n % 2).map(str).collect()
+    ['1', '3']
 
     Wherever a key is asked for, it can be a function, the name of a column, or a list of names.
     Actions raise as ``startup`` and :meth:`JobHandle.result` do.
@@ -194,6 +198,9 @@ class Pipeline(Generic[T_co]):
         A text or a dict is an error, because its characters or keys are rarely what is meant.
         A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other arguments,
         see :meth:`map`.
+
+        >>> server.read(["a b", "c"]).flat_map(str.split).collect()
+        ['a', 'b', 'c']
         """
         name = name_call("flat_map", function)
         if policy := choose_step_policy("flat_map", function, concurrency, rate, retry):
@@ -261,7 +268,11 @@ class Pipeline(Generic[T_co]):
     def group_by(self, key: Columns) -> Pipeline[tuple[Any, list[T_co]]]: ...
 
     def group_by(self, key: KeyOf[T_co]) -> Pipeline[tuple[Any, list[T_co]]]:
-        """Give a (key, items) pair for each key. Each list is in the order of the input."""
+        """Give a (key, items) pair for each key. Each list is in the order of the input.
+
+        >>> server.read(["one", "three", "two"]).group_by(len).sort().collect()
+        [(3, ['one', 'two']), (5, ['three'])]
+        """
         by = check_key("group_by", key)
         return self._then(steps.GroupStep, name_call("group_by", by), by)
 
@@ -275,7 +286,11 @@ class Pipeline(Generic[T_co]):
     def count_by(self, key: Columns) -> Pipeline[tuple[Any, int]]: ...
 
     def count_by(self, key: KeyOf[T_co] | None = None) -> Pipeline[tuple[Any, int]]:
-        """Give a (key, number of items) pair for each key. Without a key, count equal items."""
+        """Give a (key, number of items) pair for each key. Without a key, count equal items.
+
+        >>> server.read(["b", "a", "b"]).count_by().sort().collect()
+        [('a', 1), ('b', 2)]
+        """
         by = check_key("count_by", key)
         return self._then(steps.CountStep, name_call("count_by", by), by)
 
@@ -301,6 +316,10 @@ class Pipeline(Generic[T_co]):
     def reduce_by_key(self, reduce: Any, combine: Any = None) -> Pipeline[Any]:
         """Take (key, value) pairs, and give a (key, ``reduce(key, values)``) pair for each key.
 
+        >>> sales = server.read([("Rome", 10), ("Oslo", 20), ("Rome", 5)])
+        >>> sales.reduce_by_key(lambda city, amounts: sum(amounts)).sort().collect()
+        [('Oslo', 20), ('Rome', 15)]
+
         Args:
             reduce: a function as for ``startup``, one of :mod:`map_reduce.reducers`, or a dict of
                 them, whose result is a dict with the same names.
@@ -316,6 +335,9 @@ class Pipeline(Generic[T_co]):
         """Keep the first of the items that are equal, or that have equal keys.
 
         Dicts, lists and sets are compared by their contents.
+
+        >>> server.read(["b", "A", "a"]).distinct(str.lower).sort().collect()
+        ['A', 'b']
         """
         by = check_key("distinct", key)
         return self._then(steps.DistinctStep, name_call("distinct", by), by)
@@ -393,6 +415,10 @@ class Pipeline(Generic[T_co]):
         """Give a (left, right) pair for each item of this pipeline and each of ``other`` with an
         equal key. A key that is None or NaN matches nothing.
 
+        >>> orders = server.read([{"id": 1, "amount": 20}, {"id": 2, "amount": 5}])
+        >>> orders.join(server.read([{"id": 1, "city": "Rome"}]), on="id").collect()
+        [({'id': 1, 'amount': 20}, {'id': 1, 'city': 'Rome'})]
+
         Args:
             on: the key of both sides. If they differ, give ``left_on`` and ``right_on``.
             how: "inner"; "left", "right" or "outer", which also give the items of that side, or of
@@ -440,7 +466,11 @@ class Pipeline(Generic[T_co]):
             return preview.take_first(self._runner, planned, self._options, count)
 
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
-        """Return the ``n`` largest items, the largest first; equal ones in their order."""
+        """Return the ``n`` largest items, the largest first; equal ones in their order.
+
+        >>> server.read(["one", "three", "four"]).top(2, key=len)
+        ['three', 'four']
+        """
         count, by = check_count("top", n), check_key("top", key)
         if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
             return self._then(steps.SortStep, name_call("top", count, by), by, True).take(count)

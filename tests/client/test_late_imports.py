@@ -1,4 +1,4 @@
-"""Modules that are imported when they are first used."""
+"""Late imports work after a script has changed its folder and its module path."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ with ServerInterface(quiet=True, slots=1) as server:
 
 
 def test_a_script_may_go_elsewhere_before_a_module_is_needed(tmp_path: Path) -> None:
-    (tmp_path / "telling.py").write_text("raise SystemExit('the wrong module')")
+    (tmp_path / "failures.py").write_text("raise SystemExit('the wrong module')")
     (tmp_path / "text.txt").write_text("a\n")
     command = [sys.executable, "-c", SCRIPT, str(tmp_path), str(tmp_path / "text.txt")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
