@@ -98,7 +98,7 @@ def _read_plain_results(results: dict[Any, Any], file: BinaryIO) -> None:
 
         compiled.use_huge_pages(True)  # only for these objects: the process is the user's
         try:
-            with mmap.mmap(file.fileno(), 0, session=mmap.ACCESS_READ) as data:
+            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                 file.seek(compiled.take_results(results, data, start))
         finally:
             compiled.use_huge_pages(False)
