@@ -188,11 +188,13 @@ def test_lines_that_cannot_be_decoded(tmp_path: Path) -> None:
             f"line 14 of {path}",
             r"b'sch\xf6n'",
             "not utf-8: byte 0xf6 at offset 3 of the line: invalid start byte",
+            kind="InputEncodingError",
         ),
         BadRecord(
             f"line 15 of {path}",
             r"b'\xff'",
             "not utf-8: byte 0xff at offset 0 of the line: invalid start byte",
+            kind="InputEncodingError",
         ),
     )
     assert isinstance(outcome, ReduceOutput)

@@ -226,7 +226,7 @@ class FakeCluster:
         ledger, old = self.watch.ledger, self.scheduler
         if ledger.ending is not None:
             return  # nothing is left to be taken over
-        bounds = {"attempts_max": old.attempts_max, "losses_max": old.losses_max}
+        bounds = {"attempts_max": old.limits.attempts_max, "losses_max": old.limits.losses_max}
         self.scheduler = scheduler_of(old.spec, old.epoch + 1, self.now_s, **bounds)
         self.watch = SchedulerCheck(self.scheduler, ledger)
         self.starts.clear()

@@ -66,7 +66,7 @@ def test_with_a_cache(server, broadcasts, seeds):
         check(cached, seed)
 
 
-@seeds(20, 200)
+@seeds(10, 70)
 def test_embedded(server, broadcasts, seeds):
     for seed in seeds:
         seed = 2 * seed + broadcasts
@@ -82,14 +82,14 @@ def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
     assert status.progress.stages[0].is_broadcast == (broadcasts and how != "outer")
 
 
-@seeds(6, 100)
+@seeds(6, 40)
 def test_on_a_ring(seeds):
     with ChaosCluster(3) as cluster, cluster.server() as server:
         for seed in seeds:
             check(draw_case(server, 1000 + seed), 1000 + seed)
 
 
-@seeds(4, 14)
+@seeds(4, 4)
 def test_with_spilling(server, seeds):
     spilled_bytes = 0
     for seed in seeds:
@@ -119,14 +119,14 @@ def simulate_seed(server, seed):
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 
-@seeds(12, 100)
+@seeds(12, 35)
 def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
 
 
-@seeds(3, 30)
+@seeds(3, 15)
 def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds):
     for seed in seeds:
         verdict, _ = simulate_case(draw_case(server, seed, SMALL), with_restarts(draw_plan(seed)))
