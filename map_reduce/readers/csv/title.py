@@ -196,7 +196,8 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
     rivals = [
         row
         for row in above
-        if len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below)
+        if len(row.cells) >= len(names.cells)
+        or (len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below))
     ]
     unmarked = [row for row in above if not row.is_marked]
     is_heading = all(len(row.cells) == 1 or (is_apart and row.is_prose) for row in unmarked)
