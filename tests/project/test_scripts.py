@@ -143,7 +143,7 @@ def test_stand_in_that_does_not_run_is_passed_over(clone: Path) -> None:
     """Version managers leave names in PATH that fail when run."""
     folder = clone / "bin"
     stand_in(folder, "python3", "exit 127")
-    stand_in(folder, "python3.14", f'exec "{sys.executable}" "$@"')
+    stand_in(folder, "python3.15", f'exec "{sys.executable}" "$@"')
     path = f"{folder}{os.pathsep}{os.environ['PATH']}"
     result = lib(clone, 'find_python; echo "$FOUND_VERSION"', PATH=path)
     assert result.stdout.strip() == ".".join(map(str, sys.version_info[:3]))
