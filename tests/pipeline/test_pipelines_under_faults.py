@@ -20,6 +20,9 @@ from map_reduce.testing.chaos_records import SETTINGS
 pytestmark = pytest.mark.long
 
 WAIT_S = 60
+DELETION_S_MAX = 100
+"""A node can miss the deletion of a block. It then deletes it by itself, after about a minute."""
+
 NUMBERS = range(400)
 NAMES = [(key, f"name {key}") for key in range(10)]
 EXPECTED = [(name, sum(range(key, 400, 10))) for key, name in reversed(NAMES)]
@@ -220,7 +223,7 @@ def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
     assert (phases[0], phases.count("cancelled"), phases[-1]) == ("done", 1, "waiting")
     eventually(lambda: stored(cluster, "slots_busy") == 0)
     handle.release()
-    eventually(lambda: stored(cluster, "blocks") == 0)
+    eventually(lambda: stored(cluster, "blocks") == 0, DELETION_S_MAX)
 
 
 def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
@@ -255,7 +258,7 @@ def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, 
     eventually(lambda: stored(cluster, "block_bytes") < 0.1 * copies_bytes)
     obsolete.open()
     assert handle.result(WAIT_S) == [(5000, 400)]
-    eventually(lambda: stored(cluster, "blocks") == 0)
+    eventually(lambda: stored(cluster, "blocks") == 0, DELETION_S_MAX)
 
 
 def test_progress_does_not_go_down_from_stage_to_stage(server):
