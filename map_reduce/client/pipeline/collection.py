@@ -1,4 +1,4 @@
-"""``Pipeline``: the steps that users can apply to their data, and the actions that run them."""
+"""``Pipeline``: the steps that users can apply to their data. ``actions.py`` runs them."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ from collections.abc import (
     Callable,
     Coroutine,
     Iterable,
-    Iterator,
     Mapping,
-    Sequence,
 )
-from typing import Any, Generic, Literal, TypeVar, get_args, overload
+from typing import Any, Literal, TypeVar, get_args, overload
 
 from map_reduce import maps, reducers
 from map_reduce.calls import Retry
 from map_reduce.client.inputs.describe import list_inputs
-from map_reduce.client.pipeline import explain, placing, steps
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.actions import Actions, Columns, KeyOf
 from map_reduce.client.pipeline.arguments import (
     check_count,
     check_function,
@@ -28,34 +27,19 @@ from map_reduce.client.pipeline.arguments import (
     merge_options,
     name_call,
 )
-from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
-from map_reduce.client.pipeline.planner import Planned, plan_pipeline, with_stored_groups
+from map_reduce.client.pipeline.named_columns import with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import BadKeyError, ConfigError, FunctionError, did_you_mean, shown
+from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options, check_combiner, check_options
-from map_reduce.util.ordering import IncomparableError
-from map_reduce.util.user_warnings import one_run
-from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
 
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
 K = TypeVar("K")
 V = TypeVar("V")
 
-Columns = str | int | Sequence[str | int]
-"""The name of a column, or several. An int is a position in a tuple or list."""
-
-KeyOf = Callable[[U], Any] | Columns
-"""A function that returns an item's key, or the columns that are its key."""
-
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
-
-BEST_ITEMS_MAX = 100_000
-"""For up to this many first items of a sort, each task only keeps its best ones."""
 
 
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
@@ -76,7 +60,7 @@ def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline
     return Pipeline(runner, steps.ReadStep(name, find_user_line(), (), sources), options)
 
 
-class Pipeline(Generic[T_co]):
+class Pipeline(Actions[T_co]):
     """Items, and steps on them that have not run yet. Get one from :meth:`ServerInterface.read`.
 
     A pipeline means what the same steps mean on a list. Each step returns a new pipeline, and each
@@ -90,18 +74,7 @@ class Pipeline(Generic[T_co]):
     Actions raise as ``startup`` and :meth:`JobHandle.result` do.
     """
 
-    __slots__ = ("_options", "_runner", "_step")
-
-    def __init__(self, runner: PipelineRunner, step: steps.Step, options: Options) -> None:
-        self._runner = runner
-        self._step = step
-        self._options = options
-
-    def __repr__(self) -> str:
-        return explain.describe_steps(self._step)
-
-    def __reduce__(self) -> Any:
-        raise TypeError("a pipeline runs only in the program that has made it")
+    __slots__ = ()
 
     @overload
     def map(
@@ -432,130 +405,6 @@ class Pipeline(Generic[T_co]):
         keys = _join_keys(on, left_on, right_on)
         return self._then(steps.JoinStep, name_call("join", keys[0]), keys, how, other=other)
 
-    def collect(self) -> list[T_co]:
-        """Run the pipeline, and return all items."""
-        return self._run("collect()", plan.StoreItems()).result()
-
-    def __iter__(self) -> Iterator[T_co]:
-        """Run the pipeline, and yield its items, which need not fit in memory together."""
-        handle = self._run("iteration", plan.StoreItems())
-        handle.wait()
-        try:
-            yield from handle.stream()
-        finally:
-            handle.release()
-
-    def take(self, n: int) -> list[T_co]:
-        """Return the first ``n`` items.
-
-        Without a group, a sort, a join or a branch, only the beginning of the input is read.
-        """
-        count, step = check_count("take", n), self._step
-        if not count:
-            return []
-        if (
-            isinstance(step, steps.SortStep)
-            and count <= BEST_ITEMS_MAX
-            and self._options.seed is None
-        ):
-            return self._best(step.inputs[0], step, count, step.key, step.reverse)
-        from map_reduce.client.pipeline import preview
-
-        with one_run():
-            planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
-            return preview.take_first(self._runner, planned, self._options, count)
-
-    def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
-        """Return the ``n`` largest items, the largest first; equal ones in their order.
-
-        >>> server.read(["one", "three", "four"]).top(2, key=len)
-        ['three', 'four']
-        """
-        count, by = check_count("top", n), check_key("top", key)
-        if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
-            return self._then(steps.SortStep, name_call("top", count, by), by, True).take(count)
-        action = steps.Step(name_call("top", count, by), find_user_line(), ())
-        return self._best(self._step, action, count, by, reverse=True) if count else []
-
-    def count(self) -> int:
-        """Run the pipeline, and return the number of its items."""
-        handle = self._run("count()", plan.CountItems())
-        count = handle.count()
-        handle.release()
-        return count
-
-    def to_arrow(self, names: Sequence[str] | None = None) -> Any:
-        """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
-
-        Args:
-            names: other names for all columns.
-        """
-        from map_reduce.writers import arrow_table
-
-        arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
-        return self._run("to_arrow()", plan.StoreItems()).to_arrow(names)
-
-    def to_pandas(self, names: Sequence[str] | None = None) -> Any:
-        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
-        from map_reduce.writers import arrow_table
-
-        arrow_table.require_pyarrow()
-        return self._run("to_pandas()", plan.StoreItems()).to_pandas(names)
-
-    def save(
-        self,
-        folder: str | os.PathLike[str],
-        format: str = "jsonl",
-        *,
-        header: bool | Sequence[str] | None = None,
-        storage_options: Mapping[str, Any] | None = None,
-    ) -> list[Any]:
-        """Write the items, in order, into files ``part-00000…`` of a folder, and return their
-        paths.
-
-        The workers write the files. These get their names when all are complete.
-
-        Args:
-            folder: an empty folder, one that does not exist yet, or a place such as ``s3://…``.
-            format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
-                compressed, as in "csv.gz" or "jsonl.zst".
-            header: other names for the columns of CSV, or False for files without a header.
-            storage_options: for the file system of fsspec, as of :class:`Files`.
-
-        Raises:
-            OutputError: the folder is not empty, or an item cannot be written in this format.
-        """
-        from map_reduce.client.results import destinations
-
-        check_format(format, TASK_FORMATS)
-        check_header(header, format)
-        destinations.open_destination(folder, storage_options).check()
-        handle = self.start(save_as=format)
-        return handle.save(folder, format, header=header, storage_options=storage_options)
-
-    def start(self, name: str = "", *, save_as: str = "") -> PipelineHandle[T_co]:
-        """Start the pipeline, and return without waiting for its end.
-
-        On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
-
-        Args:
-            name: a name for people, shown in lists of jobs.
-            save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
-        """
-        if not save_as:
-            return self._run("start()", plan.StoreItems(), name)
-        check_format(save_as, TASK_FORMATS)
-        return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
-
-    def explain(self) -> str:
-        """Return the stages that would run, and what is fused, combined or broadcast in each.
-
-        With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
-        """
-        planned, options = self._plan("collect()", plan.StoreItems()), self._options
-        reuse = self._runner.forecast_reuse(planned, options) if options.cache else []
-        return explain.describe_plan(planned, reuse)
-
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)
 
@@ -574,50 +423,6 @@ class Pipeline(Generic[T_co]):
             options = merge_options(options, other._options)
         step = kind(name, find_user_line(), tuple(inputs), *fields)
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
-
-    def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
-        """Start a pipeline of pairs whose tasks write the files that a job would write."""
-        check_format(save_as, TASK_FORMATS)
-        handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
-        handle._is_as_job = True
-        return handle
-
-    def _plan(self, action: str, output: plan.StageOutput) -> Planned:
-        step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
-        last = self._with_places(self._step, shows_order=not isinstance(output, plan.CountItems))
-        planned = plan_pipeline(last, step, output, is_cached=is_cached)
-        return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
-
-    def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
-        """Return a step with the same items, whose random choices are the same on any cluster."""
-        has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
-        if self._options.seed is None and not has_sample:
-            return last
-        return placing.place_items(last, self._options, shows_order=shows_order)
-
-    def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
-        with one_run():
-            return self._runner.start(self._plan(action, output), self._options, name)
-
-    def _best(
-        self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
-    ) -> list[Any]:
-        """Return the first items of a sort, of which each task has kept its own first ones."""
-        output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
-        last = self._with_places(as_rows(last, key, self._runner.open_source), shows_order=True)
-        best: list[tuple[Any, Any]] = []
-        with one_run():
-            planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
-            handle = self._runner.start(planned, self._options)
-        try:
-            for pair in handle.stream():
-                best.append(pair)
-                if len(best) > 2 * count:
-                    best = choose_best(best, count, reverse)
-            return [item for _, item in choose_best(best, count, reverse)]
-        except IncomparableError as error:
-            handle.release()
-            raise BadKeyError(f"the keys {error}\n  in {action.name} at {action.place}") from None
 
 
 def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan.ItemKey]:
