@@ -31,7 +31,7 @@ def detect_format(first: bytes, format: TextFormat, path: str) -> tuple[TextForm
 
     Raises:
         InputEncodingError: see :func:`detect_encoding`.
-        InputUnreadableError: the columns of CSV cannot be separated, or have no unique names.
+        InputUnreadableError: the columns of CSV cannot be separated, or have no names.
     """
     kind = get_record_kind(format)
     if not kind.is_text:

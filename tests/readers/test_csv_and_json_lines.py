@@ -172,7 +172,6 @@ def test_tables_as_people_save_them(
         ("# made by x\n# in May\na\tb\n1\t2\n3\t4\nend\n", "2, separated by '.t'.*skip_lines=2"),
         ("Who,,Where\nname,age,city,x\nann,3,Rome,y\n", "line 2 of .*title.*skip_lines=1"),
         (",\n" * 200_000 + "a,b\n1,2\n", "begins with .* lines without a row"),
-        ("a,a\n1,2\n", "several of them 'a'"),
         ('a,b\n"say \\"hi\\"",1\n', r"line 2 of .*quotes follow a backslash; .*escape="),
         ('a,b\n"{\n\\"x\\": 1}",1\n', r"line 2 of .*quotes follow a backslash"),
         ('a,b\n"x" y,1\n', r"line 2 of .*text follows a quoted field; .*quotes=False"),
@@ -184,7 +183,7 @@ def test_tables_as_people_save_them(
         ('a,b\n1,"2\n3,4\n', r"line 2 of .* a quoted field without an end"),
         ("a,b\n1,2\n1,2,3\n", "line 3 of .* a different number of columns than the 2"),
     ],
-    ids=range(17),
+    ids=range(16),
 )
 def test_an_ambiguous_csv_file_is_refused_with_the_reason(
     tmp_path: Path, text: str, says: str

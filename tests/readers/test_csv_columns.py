@@ -94,6 +94,7 @@ def test_rows_of_different_lengths_keep_their_commas(tmp_path: Path) -> None:
     [
         ("k ,n,n \n1,2,3\n", {}, {"k": "1", "n": "2", "n ": "3"}),
         (",a, \n1,2,3\n", {}, {"": "1", "a": "2", " ": "3"}),
+        ("\ufeff\ufeffa,a\n1,2\n", {}, {"a": "1", "a.1": "2"}),
         ("a ,b\n1,2\na ,b\n", {}, {"a": "1", "b": "2"}),
         (
             "1,2,3,4\n",
@@ -111,13 +112,12 @@ def test_every_column_has_a_name_of_its_own(
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("\ufeff\ufeffa,a\n1,2\n", "several of them 'a'"),
-        ("a,b,\n1,2,3\n", "different number of columns"),
+        ("a,b,\n1,2,\n1,2,5,\n", "different number of columns"),
         ('a,"b\n1,2\n3,4\n', "quoted field without an end"),
         ('a,"b\n1,2\n3,4"\n5,6\n', "quoted name that seems to contain rows"),
         (",".join(f"column{n}" for n in range(30_000)) + "\n1,2\n", "do not end within"),
     ],
-    ids=["equal", "unnamed", "open", "closed later", "long"],
+    ids=["shifted", "open", "closed later", "long"],
 )
 def test_names_that_would_lose_cells_are_refused(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(InputUnreadableError, match=message):

@@ -144,9 +144,7 @@ def test_a_row_of_totals_is_warned_of(path):
 
 
 def test_advice(path, monkeypatch):
-    save(path, Sales=[["a", "a"], [1, 2]])
-    with pytest.raises(InputUnreadableError, match=r"row 1 .* several columns 'a'"):
-        read(path)
+    save(path, Sales=[NAMES, ROME])
     with pytest.raises(InputUnreadableError, match=r"pass Excel\(…\)"):
         records(Csv(path), path.parent)
     monkeypatch.setitem(sys.modules, "openpyxl", None)

@@ -6,6 +6,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import chain, count, islice
 
 import msgspec
@@ -25,6 +26,7 @@ from map_reduce.readers.csv.title import Title, find_title
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.text.lines import Lines, PieceAt, decode_leniently
+from map_reduce.readers.unique_names import name_columns, name_given_columns
 from map_reduce.util.user_warnings import warn
 
 HEADER_LINES_MAX = 100
@@ -71,7 +73,7 @@ def detect_header(
 
     Raises:
         InputEncodingError: CSV cannot be read in this encoding.
-        InputUnreadableError: the columns cannot be separated, or have no unique names.
+        InputUnreadableError: the columns cannot be separated, or have no names.
     """
     rows = format.rows
     ends = line_ends(format)
@@ -142,14 +144,15 @@ def detect_header(
         header = _read_header(
             chain((line.lstrip(BYTE_ORDER_MARK),), remaining), separator, rows.quoted, where
         )
-        columns = _column_names(header, where)
+        rows_below = csv_reader(sample[len(line_sizes) - number :], separator, quoted=rows.quoted)
+        columns = _column_names(header, rows_below, where)
         if start + sum(line_sizes) >= DETECTION_BYTES and not first.endswith(ends.mark):
             raise InputUnreadableError(
                 f"the names of the columns in {where} do not end within the first "
                 f"{DETECTION_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
             )
     else:
-        columns = _numbered_repeats(rows.columns)
+        columns = name_given_columns(rows.columns)
         line_sizes.pop()  # the first row, which was only inspected
     size_bytes, lines = sum(line_sizes), len(line_sizes)
     if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
@@ -257,39 +260,38 @@ def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str)
     return tuple(cells)
 
 
-def _column_names(header: Sequence[str], where: str) -> tuple[str, ...]:
-    """Return the names without spaces around them, unless only these distinguish two names."""
+def _column_names(header: Sequence[str], below: Iterable[list[str]], where: str) -> tuple[str, ...]:
+    """Return the names of the columns, of which ``below`` has the first rows.
+
+    If the names differ, they stay, even an empty one. They lose the spaces around them, unless only
+    these distinguish two names.
+    """
     written = list(header)
     while written and not written[-1]:
         written.pop()
-    uses = Counter(name.strip() for name in written)
-    names = [name.strip() if uses[name.strip()] == 1 else name for name in written]
-    duplicates = [name for name, count in Counter(names).items() if count > 1]
-    if not names or duplicates:
-        problem = (
-            f"names {len(names)} columns, several of them {duplicates[0]!r}"
-            if names
-            else "is empty"
-        )
+    if not written:
         raise InputUnreadableError(
-            f"{where}, which should name the columns, {problem}; to name them yourself, pass "
+            f"{where}, which should name the columns, is empty; to name them yourself, pass "
             "Csv(…, skip_lines=1, header=[…]); if this line is a title above the names, pass "
             "skip_lines=1"
         )
-    return tuple(names)
+    width = _count_columns(len(written), len(header), below)
+    uses = Counter(name.strip() for name in written)
+    names = tuple(name.strip() if uses[name.strip()] == 1 else name for name in written)
+    if len(set(names)) == width:
+        return names
+    return tuple(name_columns(dict(enumerate(header[:width]))).values())
 
 
-def _numbered_repeats(names: Sequence[str]) -> tuple[str, ...]:
-    """Make the user's names unique: of equal ones, all but the last get a number, as in ``x.1``."""
-    uses_left, used = Counter(names), set(names)
-    unique = []
-    for name in names:
-        uses_left[name] -= 1
-        numbered = (f"{name}.{number}" for number in count(1))
-        unique.append(
-            next(candidate for candidate in numbered if candidate not in used)
-            if uses_left[name]
-            else name
-        )
-        used.add(unique[-1])
-    return tuple(unique)
+def _count_columns(named: int, cells: int, below: Iterable[list[str]]) -> int:
+    """Return the number of columns, if the header has ``cells`` and its last name is at ``named``.
+
+    The columns after that name count as far as the rows fill them. If that is half of all columns,
+    the header can be a title, so these rows remain bad records, whose error says what to do.
+    """
+    width = named
+    with long_fields(), suppress(csv.Error):  # the job reports the damaged row
+        for row in below if cells > named else ():
+            if len(row) == cells:
+                width = max([width, *(at + 1 for at in range(width, cells) if row[at])])
+    return width if width < 2 * named else named

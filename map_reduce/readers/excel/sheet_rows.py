@@ -19,6 +19,7 @@ from map_reduce.readers.csv.title import may_be_data
 from map_reduce.readers.excel.workbooks import Sheet
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
 from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.unique_names import column_letter, name_columns
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.user_warnings import warn
 
@@ -120,8 +121,7 @@ class _SheetText(ConvertedText):
             if titles:
                 _check_title(sample[: titles + 1], self._where)
             (number, self._names), *sample = sample[titles:]
-            where = f"row {number + 1} of {self._where}"
-            self.columns = _name_columns(self._names, sample, where)
+            self.columns = _name_columns(self._names, sample)
             if titles:
                 self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
         self._rows = chain(sample, filled)
@@ -151,8 +151,9 @@ class _SheetText(ConvertedText):
     def _warn_of_other_columns(self, number: int, row: dict[int, Any]) -> None:
         if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):
             self._has_warned = True
+            cell = f"{column_letter(min(others))}{number + 1}"
             warn(
-                f"cells of {self._where} are left out, such as {_letter(min(others))}{number + 1}: "
+                f"cells of {self._where} are left out, such as {cell}: "
                 f"their column has no name, and is empty in the first {SAMPLE_ROWS} rows. To read "
                 "them, name the column in the sheet, or pass Excel(…, header=[…], skip_lines=…)",
                 subject="cells beside the table",
@@ -165,12 +166,6 @@ def _is_filled(cell: Any) -> bool:
 
 def _filled_columns(row: dict[int, Any]) -> set[int]:
     return {at for at, cell in row.items() if _is_filled(cell)}
-
-
-def _letter(column: int) -> str:
-    from openpyxl.utils import get_column_letter
-
-    return str(get_column_letter(column + 1))
 
 
 def _count_title_rows(sample: list[NumberedRow]) -> int:
@@ -215,20 +210,10 @@ def _check_title(rows: list[NumberedRow], where: str) -> None:
         )
 
 
-def _name_columns(names: dict[int, Any], below: list[NumberedRow], where: str) -> dict[int, str]:
-    """Return the names by the positions of their columns. One without a name gets its letter."""
-    named = _filled_columns(names)
-    columns = {
-        at: str(names[at]).strip() if at in named else _letter(at)
-        for at in sorted(named.union(*(_filled_columns(row) for _, row in below)))
-    }
-    name, count = Counter(columns.values()).most_common(1)[0]
-    if count > 1:
-        raise InputUnreadableError(
-            f"{where} names several columns {name!r}; to name them yourself, pass "
-            "Excel(…, header=[…]) with skip_lines= for all rows above the data"
-        )
-    return columns
+def _name_columns(names: dict[int, Any], below: list[NumberedRow]) -> dict[int, str]:
+    """Return the names of the columns that have a name or cells, by their positions."""
+    used = _filled_columns(names).union(*(_filled_columns(row) for _, row in below))
+    return name_columns({at: str(names.get(at, "")) for at in sorted(used)})
 
 
 def _encode_time(value: Any) -> dict[str, Any]:

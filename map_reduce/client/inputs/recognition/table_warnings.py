@@ -87,18 +87,19 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
         return ""
     rows = [_cells(row) for _, row in numbered]
     number, columns = numbered[0][0], block.format.rows.columns
+    written = [name.strip() for name in (block.format.rows.header or columns)[: len(columns)]]
     where = f"line {number + 1} of {path!r}"
     advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
-    if files.format.rows.columns and _casefold(rows[0]) == _casefold(columns):
+    if files.format.rows.columns and _casefold(rows[0]) == _casefold(written):
         return f"{where} repeats the names of the columns; to leave it out, {advice}"
-    if not files.format.rows.columns and _is_data(columns, rows[:ROWS_COMPARED]):
+    if not files.format.rows.columns and _is_data(written, rows[:ROWS_COMPARED]):
         return (
             f"the names of the columns in {path!r} seem to be data: "
-            f"{shortened(', '.join(columns))!r}. If the first row has no names, pass Csv(…, "
+            f"{shortened(', '.join(written))!r}. If the first row has no names, pass Csv(…, "
             "header=False), or a list of names as header"
         )
     others = rows[1 : 1 + ROWS_COMPARED]
-    if "" in columns and _has_names(rows[0], others):
+    if "" in written and _has_names(rows[0], others):
         shown = shortened(", ".join(rows[0]))
         return (
             f"{where} seems to name the columns, below names of groups: {shown!r}. To use these "
