@@ -330,6 +330,7 @@ class Pipeline(Actions[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co, U]]: ...
 
     @overload
@@ -341,6 +342,7 @@ class Pipeline(Actions[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co, U | None]]: ...
 
     @overload
@@ -352,6 +354,7 @@ class Pipeline(Actions[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co | None, U]]: ...
 
     @overload
@@ -363,7 +366,20 @@ class Pipeline(Actions[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co | None, U | None]]: ...
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["inner", "left", "right", "outer"] = "inner",
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+        merge: Literal[True],
+    ) -> Pipeline[dict[str, Any]]: ...
 
     @overload
     def join(
@@ -374,6 +390,7 @@ class Pipeline(Actions[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: bool = False,
     ) -> Pipeline[T_co]: ...
 
     def join(
@@ -384,26 +401,40 @@ class Pipeline(Actions[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[Any] | None = None,
+        merge: bool = False,
     ) -> Pipeline[Any]:
         """Give a (left, right) pair for each item of this pipeline and each of ``other`` with an
         equal key. A key that is None or NaN matches nothing.
 
         >>> orders = server.read([{"id": 1, "amount": 20}, {"id": 2, "amount": 5}])
-        >>> orders.join(server.read([{"id": 1, "city": "Rome"}]), on="id").collect()
+        >>> cities = server.read([{"id": 1, "city": "Rome"}])
+        >>> orders.join(cities, on="id").collect()
         [({'id': 1, 'amount': 20}, {'id': 1, 'city': 'Rome'})]
+        >>> orders.join(cities, on="id", merge=True).collect()
+        [{'id': 1, 'amount': 20, 'city': 'Rome'}]
 
         Args:
             on: the key of both sides. If they differ, give ``left_on`` and ``right_on``.
             how: "inner"; "left", "right" or "outer", which also give the items of that side, or of
                 both, that match nothing, with None for the other; "semi" or "anti", which give the
                 left items that have a match, or that have none.
+            merge: give one dict for each pair of dicts. A key with one name on both sides occurs
+                once, other equal names get ``_right``, and the columns of a missing side are None.
         """
         kinds = get_args(plan.JoinKind)
         if how not in kinds:
             hint = did_you_mean(str(how), kinds)
             raise ConfigError(f"how is {shown(how)}{hint}; it can be {', '.join(kinds)}")
         keys = _join_keys(on, left_on, right_on)
-        return self._then(steps.JoinStep, name_call("join", keys[0]), keys, how, other=other)
+        name = name_call("join", keys[0])
+        if not isinstance(merge, bool):
+            raise ConfigError(f"merge is {shown(merge)}; it can be True or False")
+        pairs = self._then(steps.JoinStep, name, keys, how, other=other)
+        if not merge or how in ("semi", "anti"):
+            return pairs
+        from map_reduce.execution.pipeline.merged_rows import MergeRows
+
+        return pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)

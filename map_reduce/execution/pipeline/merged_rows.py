@@ -1,0 +1,71 @@
+"""Makes one row of each pair of a join with ``merge=True``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+from map_reduce.errors import shown
+from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
+from map_reduce.util.column_names import find_name
+from map_reduce.writers.columns import PIPELINE, distinct_names
+
+ColumnNames = tuple[Any, ...]
+
+
+class MergeRows(PlanFunction, frozen=True):
+    """Merges a pair. ``shared``: the columns of the key that have one name on both sides."""
+
+    shared: ColumnNames
+
+    @classmethod
+    def for_keys(cls, *keys: ItemKey) -> MergeRows:
+        """Return the function for a join with this left and this right key."""
+        left, right = (key if isinstance(key, tuple) else (key,) for key in keys)
+        pairs = zip(left, right, strict=False)
+        shared = (one for one, other in pairs if not callable(one) and one == other)
+        return cls(tuple(dict.fromkeys(shared)))
+
+    def __call__(self, pair: tuple[Any, ...]) -> dict[Any, Any]:
+        left, right = pair
+        try:
+            row = {**left, **right}
+        except TypeError:
+            raise _no_row_error(left, right) from None
+        if len(row) + len(self.shared) == len(left) + len(right):
+            for name in self.shared:
+                if name not in left or name not in right:
+                    break
+                row[name] = left[name]
+            else:
+                return row
+        row = {**left}
+        for name, new in name_right_columns(tuple(left), tuple(right), self.shared):
+            row[new] = right[name]
+        return row
+
+
+@lru_cache(maxsize=256)
+def name_right_columns(
+    left: ColumnNames, right: ColumnNames, shared: ColumnNames
+) -> list[tuple[Any, Any]]:
+    """Return each column that the right row adds to the left one, with its name there."""
+    keys = _find_shared(left, right, shared)
+    added = [name for name in right if name not in keys]
+    names = distinct_names([("", name) for name in (*left, *added)], PIPELINE)
+    return list(zip(added, names[len(left) :], strict=True))
+
+
+def _find_shared(left: ColumnNames, right: ColumnNames, shared: ColumnNames) -> list[Any]:
+    """Return the columns of the key that both sides spell in the same way."""
+    spellings = ((find_name(key, left) or key, find_name(key, right) or key) for key in shared)
+    return [one for one, other in spellings if one == other and one in left and one in right]
+
+
+def _no_row_error(left: Any, right: Any) -> TypeError:
+    side, item = ("right", right) if isinstance(left, Mapping) else ("left", left)
+    return TypeError(
+        f"merge=True needs dicts, but the {side} item is {shown(item)}, of type "
+        f"{type(item).__name__}. Make dicts with map() first, or leave out merge=True to get pairs"
+    )
