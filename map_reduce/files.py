@@ -49,6 +49,9 @@ if TYPE_CHECKING:
         skip_lines: int | None
         escape: str | None
         quotes: bool
+        types: Mapping[str, Callable[..., Any]] | Literal["infer"] | None
+        missing: Sequence[str] | None
+        columns: Sequence[str] | None
 else:
     _Key, _Record = TypeVar("_Key"), TypeVar("_Record")
 
@@ -123,14 +126,20 @@ class Csv(Files[int, _Record]):
     Args:
         paths, errors, members, storage_options: as for :class:`Files`.
         encoding: by default UTF-8, or cp1252 for a file that is evidently in it.
-        header: True, the default: the first row names the columns, and ``row`` is a dict of texts.
+        header: True, the default: the first row names the columns, and ``row`` is a dict.
             A list of names, for files without such a row: the same. False: ``row`` is a list.
+        types: the types of some columns, as in ``{"amount": Decimal, "day": date}``: ``int``,
+            ``float``, ``Decimal``, ``bool``, ``date``, ``datetime``, ``str`` or any function of the
+            text. ``"infer"`` takes them from a sample. Other cells are text. A missing value is
+            ``None``, and a cell that does not fit is a bad record.
+        missing: further texts for a missing value in these columns, such as ``["N/A"]``.
+        columns: names of the columns to read; by default all.
         separator: text between columns; by default the one that fits the first rows: a comma,
             semicolon, bar or tab.
         skip_lines: number of lines above the first row; by default those of a title or of comments
             above the names.
-        decimal: "." or ",": the decimal mark for ``maps.fields(…, number=…)``; by default the one
-            that the numbers show.
+        decimal: "." or ",": the decimal mark for ``types`` and ``maps.fields(…, number=…)``; by
+            default the one that the numbers show.
         escape: the character before quotes within quoted fields, such as ``"\\\\"`` in files that
             Spark has written. By default they are doubled.
         quotes: False if quotes are text like any other, as in many TSV files.
@@ -147,6 +156,9 @@ class Csv(Files[int, _Record]):
     quotes: bool = True
     decimal: str | None = None
     _guessed: tuple[str, ...] = field(default=(), repr=False)
+    types: tuple[tuple[str, Any], ...] | str = field(default=(), repr=False, hash=False)
+    missing: tuple[str, ...] = field(default=(), repr=False)
+    columns: tuple[str, ...] = field(default=(), repr=False)
 
     @overload
     def __init__(
@@ -176,6 +188,9 @@ class Csv(Files[int, _Record]):
         self,
         *paths: str | os.PathLike[str],
         header: bool | Sequence[str] = True,
+        types: Mapping[str, Callable[..., Any]] | Literal["infer"] | None = None,
+        missing: Sequence[str] | None = None,
+        columns: Sequence[str] | None = None,
         separator: str | None = None,
         skip_lines: int | None = None,
         escape: str | None = None,
@@ -224,6 +239,21 @@ class Csv(Files[int, _Record]):
         object.__setattr__(self, "skip_lines", skip_lines)
         object.__setattr__(self, "escape", escape)
         object.__setattr__(self, "quotes", bool(quotes))
+        cells = {
+            "types": _check_types(types),
+            "missing": _check_missing(missing, has_types=bool(types)),
+            "columns": _check_columns(columns),
+        }
+        for name, value in cells.items():
+            if value and header is False:
+                raise ConfigError(
+                    f"{name}= needs the names of the columns; in place of header=False, pass "
+                    "them, as in header=['city', 'amount']"
+                )
+            if (
+                value
+            ):  # an attribute more would change the cache's key of code that uses this object
+                object.__setattr__(self, name, value)
 
     def _rows(self) -> dict[str, Any]:
         names = self.header if isinstance(self.header, tuple) else ()
@@ -236,6 +266,42 @@ class Csv(Files[int, _Record]):
             "decimal": self.decimal or "",
         }
         return {"kind": "csv", "quoted": self.quotes, **form, **marks, **guesses}
+
+
+def _check_types(types: Any) -> tuple[tuple[str, Any], ...] | str:
+    if types is None or (isinstance(types, str) and types == "infer"):
+        return types or ()
+    if not (isinstance(types, Mapping) and all(type(name) is str for name in types)):
+        raise ConfigError(
+            f"types is {types!r}; it is 'infer', or has names of columns, as in {{'amount': float}}"
+        )
+    for name, kind in types.items():
+        if not callable(kind) or hasattr(kind, "__origin__"):  # such as Optional[int]
+            raise ConfigError(
+                f"the type of {name!r} is {kind!r}; it can be int, float, Decimal, bool, date, "
+                "datetime or str, without quotes, or a function of the text"
+            )
+    return tuple(types.items())
+
+
+def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:
+    if missing is None:
+        return ()
+    if not (isinstance(missing, list | tuple | set | frozenset) and {*map(type, missing)} <= {str}):
+        raise ConfigError(f"missing is {missing!r}; it is a list of texts, such as ['N/A', '-999']")
+    if missing and not has_types:
+        raise ConfigError(
+            "missing= is for columns with a type; also pass types='infer', or types such as "
+            "{'amount': float, 'city': str}"
+        )
+    return tuple(sorted({text.strip() for text in missing}))
+
+
+def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
+    names = () if columns is None or isinstance(columns, str) else tuple(columns)
+    if columns is not None and not (names and all(type(name) is str for name in names)):
+        raise ConfigError(f"columns is {columns!r}; it is a list such as ['city', 'amount']")
+    return names
 
 
 @dataclass(frozen=True, init=False)
@@ -514,10 +580,7 @@ class Parquet(Files[int, Any]):
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(*paths, storage_options=storage_options)
-        names = () if columns is None or isinstance(columns, str) else tuple(columns)
-        if columns is not None and not (names and all(type(name) is str for name in names)):
-            raise ConfigError(f"columns is {columns!r}; it is a list such as ['city', 'amount']")
-        object.__setattr__(self, "columns", names)
+        object.__setattr__(self, "columns", _check_columns(columns))
         object.__setattr__(self, "batches", bool(batches))
 
     def _rows(self) -> dict[str, Any]:

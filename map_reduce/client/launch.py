@@ -18,8 +18,8 @@ from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
 from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
-from map_reduce.client.inputs.kinds import AnyInput
-from map_reduce.client.inputs.recognition import recognise_inputs, with_columns
+from map_reduce.client.inputs.kinds import AnyInput, collect_converters
+from map_reduce.client.inputs.recognition import recognise_inputs, with_columns, with_types
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
@@ -106,9 +106,11 @@ def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
 def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
     """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
     slots, loads = session.capacity()
-    submitted, stored = submit_dataset(session, job, describe_input(data), slots, loads)
+    source = with_types(session, describe_input(data))
+    submitted, stored = submit_dataset(session, job, source, slots, loads)
     handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
-    return Dataset(handle, submitted.job_id, stored.splits, stored.contents)
+    converters = collect_converters([source])
+    return Dataset(handle, submitted.job_id, stored.splits, stored.contents, converters)
 
 
 def estimate_job(
@@ -125,6 +127,7 @@ def estimate_job(
         slots, loads = session.capacity()
         job, sources = _describe(session, job, data)
         sample = costs.sample_inputs(sources, share, slots, session.cluster.items_per_chunk)
+        sample = replace(sample, converters=collect_converters(sources))
         reuse = ""
         each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
         if job.call_policy is not None:  # its calls are cached one by one, so they are not lost

@@ -37,7 +37,14 @@ from map_reduce.client.acceptance import await_acceptance
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.function_check import FunctionCheck
 from map_reduce.client.inputs.files.line_numbers import asks_for_origins, needs_line_numbers
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import (
+    AnyInput,
+    Converters,
+    FileInput,
+    ItemInput,
+    RingInput,
+    collect_converters,
+)
 from map_reduce.client.inputs.splitter import (
     SPEC_INLINE_BYTES_MAX,
     InputSplitter,
@@ -159,13 +166,13 @@ def submit(
     if any(has_many_splits(source, session.cluster.items_per_chunk) for source in sources):
         session.expect_work()  # workers start while the functions are pickled
     chained = any(isinstance(source, RingInput) for source in sources)
-    sent = job
+    sent, converters = job, collect_converters(sources)
     if job.options.seed is not None and not stages:
         from map_reduce.client import seeding
 
         sent = seeding.seed_job(job, sources)
     submission = session.with_retries(
-        lambda: _Submission(session, sent, slots, loads or {}, chained)
+        lambda: _Submission(session, sent, slots, loads or {}, chained, converters)
     )
     with submission.undone_on_failure():
         avoided = submission.check_packages()
@@ -200,6 +207,8 @@ def submit(
             return submission.submit(functions, split_input, partitions, cache=use.plan())
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
+        if job.sort and converters:  # this process would have to call them, to take a sample
+            partitions = 1
         if job.sort and partitions > 1:
             from map_reduce.client.inputs.sampling import key_ranges
 
@@ -262,6 +271,7 @@ class _Submission:
         slots: int,
         loads: Mapping[Member, float],
         chained: bool = False,
+        converters: Converters | None = None,
     ) -> None:
         self._session = session
         self._job = job
@@ -269,7 +279,11 @@ class _Submission:
         self._packages: set[str] = set()
         self._avoided: frozenset[Member] = frozenset()
         self.pickled = pickle_functions(
-            job, private=session.is_private, chained=chained, packages=self._packages
+            job,
+            private=session.is_private,
+            chained=chained,
+            packages=self._packages,
+            converters=converters,
         )
         self._secrets = _find_held_secrets(self.pickled, session.is_private)
         self._imports = b""

@@ -22,7 +22,7 @@ import gc
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -135,6 +135,7 @@ def run_attempt(
             providing_origins(tracker.tell_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local.split, tracker)),
+            _providing_converters(functions),
         ):
             functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)
@@ -479,6 +480,15 @@ class _Attempt:
             spilled_bytes=spilled_bytes,
             memory_bytes_max=self._gauge.bound_bytes,
         )
+
+
+def _providing_converters(functions: LoadedFunctions) -> AbstractContextManager[object]:
+    """Let the readers of CSV find the user's functions for columns."""
+    if not functions.converters:
+        return nullcontext()
+    from map_reduce.readers.csv.typed_rows import CONVERTERS  # late: few jobs have some
+
+    return CONVERTERS.bind(functions.converters)
 
 
 @contextmanager

@@ -5,7 +5,7 @@ Every process does this, so all that it needs is imported here, and thus in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
@@ -48,6 +48,7 @@ class LoadedFunctions(NamedTuple):
             room for more.
         ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error.
         managed: what ``map`` calls first, if its stage has limits for calls.
+        converters: the functions in ``types=`` of the job's inputs, by their numbers.
     """
 
     map: Callable[[Any, Any], Any]
@@ -62,6 +63,7 @@ class LoadedFunctions(NamedTuple):
     growth_bytes_max: int | None = None
     ready_made: Callable[[Any, Any], Any] | None = None
     managed: ManagedFunction | None = None
+    converters: Mapping[int, Callable[[str], Any]] | None = None
 
 
 def load_functions(
@@ -149,7 +151,7 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
 def assemble_functions(given: JobFunctions) -> LoadedFunctions:
     """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
-    functions = _add_combiner(given)
+    functions = _add_combiner(given)._replace(converters=given.converters)
     if given.save_as:
         return functions._replace(reduce=FormattingReduce(functions.reduce, given.save_as))
     return functions

@@ -71,6 +71,25 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     pieces: tuple[bytes | BlockRef, ...] = ()
 
 
+class ColumnType(msgspec.Struct, frozen=True, array_like=True):
+    """The type of a column of CSV (``readers/csv/cell_types.py``)."""
+
+    name: str
+    type: str  # the name of a class, such as "Decimal"; or "function"
+    form: str = ""  # of numbers: their decimal mark; of inferred timestamps: whether with a zone
+    function: int = 0  # the number of the user's function among the job's converters
+
+
+class CellRules(msgspec.Struct, frozen=True, array_like=True):
+    """The arguments ``types``, ``missing`` and ``columns`` of ``Csv``."""
+
+    types: tuple[ColumnType, ...] = ()
+    missing: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()  # () means all
+    is_inferred: bool = False
+    is_settled: bool = False  # whether a sample has given the decimal marks and inferred types
+
+
 class Rows(msgspec.Struct, frozen=True, array_like=True):
     """The records of a text: its lines, or the values in them."""
 
@@ -92,6 +111,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     decimal: str = ""  # of CSV: the decimal mark that the user has named
     part: str = ""  # the key of a JSON array; the name of a sheet, or "/" and its position
     members: str = ""  # a pattern for the files to read in archives
+    cells: CellRules | None = None  # of CSV; None if its rows have all cells, as text
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import functools
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from map_reduce.counters import PlainSum
@@ -21,7 +21,12 @@ FUNCTIONS_BYTES_MAX = 4 << 30
 
 
 def pickle_functions(
-    job: Job, *, private: bool = False, chained: bool = False, packages: set[str] | None = None
+    job: Job,
+    *,
+    private: bool = False,
+    chained: bool = False,
+    packages: set[str] | None = None,
+    converters: Mapping[int, Any] | None = None,
 ) -> bytes:
     """Return the job's pickled :class:`JobFunctions`, with all that they need of the user's
     modules.
@@ -31,13 +36,14 @@ def pickle_functions(
             environment variables, secrets included.
         chained: the input is in the cluster already, as the results of a job or as a dataset.
         packages: a set to which the installed top-level modules that the job uses are added.
+        converters: the functions in ``types=`` of its inputs.
 
     Raises:
         FunctionError: a function does not pickle; the message names the object and the path to it.
             Or the functions are too large.
     """
     return _pickle_or_explain(
-        job,
+        functions_of(job)._replace(converters=converters),
         functools.partial(
             pickle_with_bundle,
             bytes_max=FUNCTIONS_BYTES_MAX,
@@ -52,11 +58,10 @@ def pickle_functions(
 def pickle_functions_by_value(job: Job) -> bytes:
     """Return the same, for this process: each unpickling gives functions that share no global with
     others."""
-    return _pickle_or_explain(job, pickle_by_value)
+    return _pickle_or_explain(functions_of(job), pickle_by_value)
 
 
-def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
-    functions = functions_of(job)
+def _pickle_or_explain(functions: JobFunctions, dumps: Callable[[Any], bytes]) -> bytes:
     try:
         return dumps(tuple(mark_sums(functions)))
     except (MemoryError, FunctionError, MapReduceWarning):
@@ -78,15 +83,16 @@ def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
             explanation = find_unpicklable(function, dumps)
             if explanation is not None:
                 advice = advice_for_function(explanation)
+                what = "a function in types=" if role == "converters" else role
                 raise FunctionError(
-                    f"{role} cannot be sent to workers: {explanation} {advice}"
+                    f"{what} cannot be sent to workers: {explanation} {advice}"
                 ) from error
         raise FunctionError(f"the functions cannot be pickled: {error}") from error
 
 
 def functions_of(job: Job) -> JobFunctions:
     """Return what workers need of a job."""
-    return JobFunctions(*(getattr(job, role) for role in JobFunctions._fields))
+    return JobFunctions(*(getattr(job, role) for role in JobFunctions._fields[:-1]))
 
 
 def mark_sums(functions: JobFunctions) -> JobFunctions:

@@ -12,7 +12,7 @@ from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
 from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.items.chunking import stable_items
-from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import recognise_inputs
 from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
@@ -20,6 +20,7 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import record_origin
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockRef, BlockText, Split
+from map_reduce.readers.csv.typed_rows import CONVERTERS
 from map_reduce.shipping.items import pickle_items, unpickle
 
 
@@ -55,9 +56,9 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
             if isinstance(source, ItemInput):
                 yield from _read_items(source, keep)
             elif isinstance(source, FileInput):
-                yield from _read_files(source)
+                yield from _converting(_read_files(source), source.converters)
             else:
-                yield from _read_ring(source, part.fetch_block)
+                yield from _converting(_read_ring(source, part.fetch_block), source.converters)
 
 
 def recognise_map(data: Any, function: Any) -> Any:
@@ -66,6 +67,19 @@ def recognise_map(data: Any, function: Any) -> Any:
         return function
     parts = (part for part in list_inputs(data) if not isinstance(part, StoredInput))
     return recognise_inputs(None, [describe_input(part) for part in parts], function)[1]
+
+
+def _converting(records: Iterator[InputRecord], converters: Converters) -> Iterator[InputRecord]:
+    """Let the reader find the user's functions for columns, but only while it reads."""
+    if not converters:
+        yield from records
+        return
+    while True:
+        with CONVERTERS.bind(converters):
+            record = next(records, None)
+        if record is None:
+            return
+        yield record
 
 
 def _read_items(source: ItemInput, keep: bool) -> Iterator[InputRecord]:

@@ -15,7 +15,11 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
+from collections.abc import Callable
 from functools import cache
+from typing import Any, TypeVar, overload
+
+Number = TypeVar("Number")
 
 UNKNOWN, EITHER = "", "either"
 
@@ -34,8 +38,16 @@ class DecimalMarkError(ValueError):
     """A text is a number, but its value depends on a decimal mark that is unknown or another."""
 
 
-def parse_number(text: str, mark: str = UNKNOWN) -> int | float:
-    """Return the number in a text.
+@overload
+def parse_number(text: str, mark: str = UNKNOWN) -> int | float: ...
+
+
+@overload
+def parse_number(text: str, mark: str, read: Callable[[str], Number]) -> Number: ...
+
+
+def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | None = None) -> Any:
+    """Return the number in a text. ``read`` replaces :func:`parse_plain_number`.
 
     Raises:
         DecimalMarkError: its message continues a sentence about the text.
@@ -43,10 +55,10 @@ def parse_number(text: str, mark: str = UNKNOWN) -> int | float:
     """
     if mark in (UNKNOWN, ".") or "." not in text:
         try:
-            return parse_plain_number(text)
+            return (read or parse_plain_number)(text)
         except ValueError:
             pass  # it can still be written for people
-    values = read_both_ways(text)
+    values = read_both_ways(text, read or parse_plain_number)
     if not values:
         raise ValueError("it is not a number")
     if mark in values:
@@ -77,7 +89,7 @@ def parse_plain_number(text: str | bytes | bytearray) -> int | float:
     return number
 
 
-def read_both_ways(text: str) -> dict[str, int | float]:
+def read_both_ways(text: str, read: Callable[[str], Any] = parse_plain_number) -> dict[str, Any]:
     """Return the value of a text for each decimal mark with which it is a number."""
     text = text.strip().replace("\N{MINUS SIGN}", "-")
     if text.startswith("(") and text.endswith(")"):  # as accountants write a loss
@@ -94,7 +106,7 @@ def read_both_ways(text: str) -> dict[str, int | float]:
             whole = match["whole"].replace(match["group"] or match["lakh"] or " ", "")
             rest = match["rest"].replace(",", ".")
             try:
-                values[mark] = parse_plain_number(sign + whole + rest)
+                values[mark] = read(sign + whole + rest)
             except ValueError:  # it is too large
                 return {}
     return values

@@ -12,7 +12,7 @@ from map_reduce.client.cache.feeds import CachedFeed, with_part
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
-from map_reduce.client.inputs.stable.contents import digest_values
+from map_reduce.client.inputs.stable.contents import digest_values, format_for_keys
 from map_reduce.client.seeding import describe_job_places
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
@@ -59,7 +59,9 @@ def _with_seed(
 
 def digest_formats(sources: Iterable[object]) -> bytes:
     """Return a digest of the ways in which the files among some inputs are read."""
-    formats = [source.format for source in sources if isinstance(source, FileInput)]
+    formats = [
+        format_for_keys(source.format) for source in sources if isinstance(source, FileInput)
+    ]
     return digest_of(msgspec.msgpack.encode(formats))
 
 

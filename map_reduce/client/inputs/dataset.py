@@ -11,11 +11,11 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.inputs.kinds import AnyInput, RingInput
+from map_reduce.client.inputs.kinds import AnyInput, Converters, RingInput
 from map_reduce.errors import (
     JobError,
 )
-from map_reduce.messages import BlockRef, Split, get_split_bytes
+from map_reduce.messages import BlockRef, BlockText, Split, get_split_bytes
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs.stable.contents import SplitContent
@@ -92,6 +92,7 @@ class Dataset(StoredInput):
         job_id: str,
         splits: tuple[Split, ...],
         contents: tuple[SplitContent | None, ...] = (),
+        converters: Converters | None = None,
     ) -> None:
         super().__init__()
         self.id = job_id
@@ -99,6 +100,7 @@ class Dataset(StoredInput):
         self._job = job
         self._splits = splits
         self._contents = contents
+        self._converters = converters or {}
         self._deleted = False
 
     def __repr__(self) -> str:
@@ -108,7 +110,14 @@ class Dataset(StoredInput):
         """Return the input for ``startup``. Raises JobError if the dataset was released."""
         if self._deleted:
             raise JobError(f"dataset {self.id} was released; store it again")
-        return RingInput(self._splits, self._contents, self.fetch_block)
+        first = next((split for split in self._splits if isinstance(split, BlockText)), None)
+        cells = None if first is None else first.format.rows.cells
+        if cells and not self._converters and any(column.function for column in cells.types):
+            raise JobError(
+                f"dataset {self.id} has functions in types=, so it cannot be read through "
+                "attach(); store it without them, and call them in map"
+            )
+        return RingInput(self._splits, self._contents, self.fetch_block, self._converters)
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
         """Write a block of :meth:`as_source` to ``path``, and return that."""

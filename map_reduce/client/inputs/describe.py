@@ -33,13 +33,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput
 from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
     InputTypeError,
 )
-from map_reduce.files import Files
+from map_reduce.files import Csv, Files
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
 from map_reduce.util.user_warnings import warn
@@ -97,6 +97,12 @@ def describe_input(
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
         _check_encoding(data.encoding, data.errors)
         rows = Rows(**data._rows(), members=data.members or "")
+        converters: Converters = {}
+        if isinstance(data, Csv) and (data.types or data.columns):
+            from map_reduce.client.inputs.cell_rules import describe_cells  # late: few jobs need it
+
+            cells, converters = describe_cells(data)
+            rows = replace(rows, cells=cells)
         if rows.kind == "bytes" and rows.members:
             warn(
                 "members= and --members have no effect on the bytes of whole files: map gets each "
@@ -104,7 +110,7 @@ def describe_input(
             )
         text_format = TextFormat(data.encoding, data.errors, rows=rows)
         listed = _list_files(data.paths, text_format, skip_unreadable, names, data.storage_options)
-        return replace(listed, found_format=data._found_format)
+        return replace(listed, found_format=data._found_format, converters=converters)
     if isinstance(data, os.PathLike):
         return _list_files((data,), TextFormat(), skip_unreadable, names)
     if isinstance(data, str):

@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from map_reduce.messages import BlockRef, FileText, Split, TextFormat, UnreadFile
 
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from map_reduce.client.inputs.stable.contents import SplitContent
+
+Converters = Mapping[int, Callable[[str], Any]]
+"""The user's functions in ``Csv(types=…)``, by the numbers that the format of the files has."""
 
 
 class ItemInput(msgspec.Struct, frozen=True):
@@ -54,6 +58,13 @@ class FileInput(msgspec.Struct, frozen=True):
     """For addresses whose stores tell reliably when a file changes: a digest that changes then."""
     found_format: str = ""
     """The name in ``INPUT_FORMATS`` that was recognised, if the user has given only paths."""
+    converters: Converters = MappingProxyType({})
+
+    def with_rows(self, **changes: Any) -> FileInput:
+        """Return the same files with other fields of ``Rows``."""
+        format = replace(self.format, rows=replace(self.format.rows, **changes))
+        stored = {path: replace(text, format=format) for path, text in self.stored.items()}
+        return replace(self, format=format, stored=stored)
 
     def name_of(self, path: str) -> str:
         """Return the name of a file for people, without the secrets of its address."""
@@ -70,6 +81,13 @@ class RingInput(msgspec.Struct, frozen=True):
     splits: tuple[Split, ...]
     contents: tuple[SplitContent | None, ...] = ()
     fetch_block: Callable[[BlockRef, Path], Path] | None = None
+    converters: Converters = MappingProxyType({})
 
 
 AnyInput = ItemInput | FileInput | RingInput
+
+
+def collect_converters(sources: Iterable[object]) -> Converters:
+    """Return the converters of all these inputs, or samples of inputs."""
+    own = (getattr(source, "converters", {}) for source in sources)
+    return {number: function for functions in own for number, function in functions.items()}

@@ -11,7 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import (
+    AnyInput,
+    FileInput,
+    ItemInput,
+    RingInput,
+    collect_converters,
+)
 from map_reduce.client.inputs.recognition.notices import (
     KINDS_WITH_PARTS,
     describe_guesses,
@@ -128,7 +134,7 @@ class InputSplitter:
 
         Raises InputError, ClusterError, and what ``check`` raises.
         """
-        inputs = [self._split_source(source) for source in sources]
+        inputs = [self._with_converters(self._split_source(source), source) for source in sources]
         return SplitInput(
             tuple(split for part in inputs for split in part.splits),
             next((part.readers for part in inputs if part.readers), ()),
@@ -147,6 +153,14 @@ class InputSplitter:
         chunks = self._chunks(source, contents)
         splits = tuple(chunk.in_block(self._put(chunk.data), lasting=True) for chunk in chunks)
         return RingInput(splits, tuple(contents))
+
+    def _with_converters(self, split: SplitInput, source: AnyInput | SampleInput) -> SplitInput:
+        """Let the contents of the splits depend on the user's functions for their cells."""
+        if not (self._stable and (converters := collect_converters([source]))):
+            return split
+        from map_reduce.client.inputs.stable.contents import with_converters
+
+        return split._replace(contents=tuple(with_converters(split.contents, converters.values())))
 
     def _split_source(self, source: AnyInput | SampleInput) -> SplitInput:
         if isinstance(source, FileInput):
@@ -238,7 +252,8 @@ class InputSplitter:
                 if self._stable:
                     contents.append(file_parts.describe_block(block))
         splits += _unread_splits(unread)
-        return RingInput(tuple(splits), self._one_for_each(splits, contents))
+        described = self._one_for_each(splits, contents)
+        return RingInput(tuple(splits), described, converters=files.converters)
 
     def _store_text(self, block: TextBlock, lasting: bool = False) -> BlockText:
         ref = self._put(block.data)

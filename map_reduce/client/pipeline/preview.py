@@ -19,7 +19,13 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.items.chunking import item_chunks
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs.kinds import (
+    AnyInput,
+    Converters,
+    FileInput,
+    ItemInput,
+    collect_converters,
+)
 from map_reduce.client.inputs.recognition import table_warnings
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
@@ -93,6 +99,7 @@ class _Round(NamedTuple):
     feed: Feed
     pieces: tuple[Any, ...]
     source: PipelineSource | None = None
+    converters: Converters | None = None
 
 
 class _Preview:
@@ -171,7 +178,7 @@ class _Preview:
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled
                         self._tell_guesses(pieces)
-                    yield _Round(feed, pieces, source)
+                    yield _Round(feed, pieces, source, collect_converters([data]))
 
     def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
@@ -195,7 +202,7 @@ class _Preview:
     def _submit(
         self, stage: PlannedStage, round_: _Round, limit: int | None
     ) -> PipelineHandle[Any]:
-        feed, pieces, source = round_
+        feed, pieces, source, converters = round_
         stages: tuple[PlannedStage, ...] = ()
         options = self._options
         if stage.call is None:
@@ -208,7 +215,8 @@ class _Preview:
         plan = PipelinePlan((*stages, last))
         stored = [] if source is None or source.stored is None else [source.stored]
         name = name_plan(plan, "first items" if source is None else source.name)
-        return self._runner.submit(plan, [SampleInput(pieces, (), 1.0, "")], options, name, stored)
+        sample = SampleInput(pieces, (), 1.0, "", converters or {})
+        return self._runner.submit(plan, [sample], options, name, stored)
 
 
 def _guess_needed(stage: PlannedStage, missing: int) -> int:

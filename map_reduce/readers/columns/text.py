@@ -82,6 +82,8 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
 
     assert compiled is not None
     rows, positions = lines.format.rows, _find_positions(wanted)
+    if rows.cells and (rows.cells.types or not {*wanted.function.all} <= {*rows.cells.columns}):
+        return None  # a scanner gives text, and would not see the cells that do not fit their types
     if rows.named:
         names = [find_name(name, rows.columns) for name in wanted.function.all]
         positions = () if None in names else tuple(map(rows.columns.index, names))

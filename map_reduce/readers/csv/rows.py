@@ -165,10 +165,17 @@ class CsvReader:
         self._has_warned = False
         self._has_rows = False
         self._to_dicts = _dict_builder(self._columns)
+        self._typed = None
+        if rows.cells is not None and rows.columns:
+            from map_reduce.readers.csv.typed_rows import TypedRows  # late: many jobs read text
+
+            self._typed = TypedRows(lines, rows.cells)
 
     def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
         """Do what :meth:`RecordKind.read` does."""
         batches = self._read(pieces, first_line)
+        if self._typed is not None:
+            batches = self._typed.convert(batches)
         if not self._lines.format.rows.any_spelling:
             return batches
         return (

@@ -115,10 +115,14 @@ class TextBlock(msgspec.Struct, frozen=True):
     bytes_in: int = 0
     """Bytes of the file or its part that were read up to the end of this block."""
 
-    def records(self, bytes_max: int) -> list[tuple[Any, Any, str, int]]:
+    def records(self, bytes_max: int, *, typed: bool = False) -> list[tuple[Any, Any, str, int]]:
         """Return the first records with their keys, file and number, without those that cannot be
-        decoded."""
-        lines = Lines(self.path, self.format, self.start, keep_bad=True, is_sample=True)
+        decoded. Rows of CSV have all cells as text, unless ``typed``."""
+        format = self.format
+        if not typed:
+            rows = msgspec.structs.replace(format.rows, cells=None)
+            format = msgspec.structs.replace(format, rows=rows)
+        lines = Lines(self.path, format, self.start, keep_bad=True, is_sample=True)
         kind = get_record_kind(self.format)
         data = self.data[:bytes_max] if kind.is_text and kind.unit else self.data
         if len(data) < len(self.data):

@@ -1,9 +1,9 @@
 """Finds out before a job how its files are to be read, and tells the user.
 
 :func:`with_columns` turns bare paths into a table (``tables``). :func:`recognise_inputs` looks at
-samples for what no task can tell from its own split (``samples``, ``decimal_marks``). ``notices``,
-``part_notices`` and ``table_warnings`` tell the user. The rules for the kind of a file are in
-``readers/detection/``.
+samples for what no task can tell from its own split (``samples``, ``decimal_marks``,
+``column_types``). ``notices``, ``part_notices`` and ``table_warnings`` tell the user. The
+rules for the kind of a file are in ``readers/detection/``.
 
 **The recognition of tables is frozen** (decision 0021), because each guess that reads one more file
 misreads another. A new case gets a clear error or an argument, not another rule.
@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
 from map_reduce.files import Files
 from map_reduce.maps import Fields
 from map_reduce.session.cluster import Session
+
+Source = TypeVar("Source", bound=AnyInput)
 
 
 def with_columns(data: Any, names: Sequence[str]) -> Any:
@@ -32,11 +34,22 @@ def with_columns(data: Any, names: Sequence[str]) -> Any:
     return as_table(data, names)
 
 
+def with_types(session: Session | None, source: Source) -> Source:
+    """Return an input with the types of its columns settled, if it is CSV that has some."""
+    cells = source.format.rows.cells if isinstance(source, FileInput) else None
+    if cells is None or cells.is_settled:
+        return source
+    from map_reduce.client.inputs.recognition.column_types import settle_types  # late: it samples
+
+    return cast("Source", settle_types(session, cast("FileInput", source)))
+
+
 def recognise_inputs(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
     """Return described inputs and their map function, with what samples of the files show.
     The user is told of it through ``session``."""
+    sources = [with_types(session, source) for source in sources]
     has_findings = any(
         one.format.rows.kind == "csv"
         or (one.found_format and one.format.rows.kind not in KINDS_WITH_PARTS)

@@ -58,7 +58,9 @@ _PEEKED_KINDS = ("csv", "detected")
 """Pipes of these kinds are sampled at their beginning."""
 
 
-class _FileSample(NamedTuple):
+class FileSample(NamedTuple):
+    """Some records of a file. Their cells are as they are written, whatever their types are."""
+
     name: str
     format: TextFormat
     records: list[Any]
@@ -77,7 +79,7 @@ def recognise(
         for source in sources
         if isinstance(source, FileInput)
         and source.format.rows.kind in (_SAMPLED_KINDS if needs_mark else _NAMED_KINDS)
-        for sample in _sample_files(source, with_records=needs_mark)
+        for sample in sample_files(source, with_records=needs_mark)
     ]
     findings = _describe(sources, samples, [fields] if fields else [])
     if differing := _find_other_spelling(samples):
@@ -97,7 +99,7 @@ def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]
     the line of the next :func:`recognise`."""
     if files.format.rows.kind not in _SAMPLED_KINDS:
         return UNKNOWN
-    samples = [*_sample_files(files, with_records=True)]
+    samples = [*sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
     mark = _choose_mark(samples, columns, findings)
     session.untold_findings |= findings
@@ -105,7 +107,7 @@ def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]
 
 
 def _describe(
-    sources: Sequence[AnyInput], samples: list[_FileSample], columns: Sequence[Fields]
+    sources: Sequence[AnyInput], samples: list[FileSample], columns: Sequence[Fields]
 ) -> dict[str, str]:
     """Return the findings, each with the first file that has it."""
     findings = {
@@ -127,7 +129,10 @@ def _tell(session: Session | None, findings: dict[str, str]) -> None:
         tell_recognised(session, first, findings, has_others=bool(others))
 
 
-def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSample]:
+def sample_files(
+    files: FileInput, *, with_records: bool, place_bytes: int = PLACE_BYTES
+) -> Iterator[FileSample]:
+    """Yield samples of some files, with records from places of about ``place_bytes`` each."""
     peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
     paths = [path for path in files.paths if path not in files.pipes]
     # A later pipe may have no writer until the first one is read.
@@ -136,18 +141,21 @@ def _sample_files(files: FileInput, *, with_records: bool) -> Iterator[_FileSamp
     for index in range(count):
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
         with suppress(InputError, OSError):  # the job reads the entire file and reports the error
-            yield from _sample_file(files, path, -(-PLACES // count) if with_records else 0)
+            places = -(-PLACES // count) if with_records else 0
+            yield from _sample_file(files, path, places, place_bytes)
 
 
-def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSample]:
+def _sample_file(
+    files: FileInput, path: str, places: int, place_bytes: int
+) -> Iterator[FileSample]:
     whole = files.stored.get(path)
     if whole is None and path not in files.pipes:
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
     if whole is None:
-        texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
+        texts = peek_pipe_texts(path, files.format, max(PIPE_BYTES, place_bytes))
     else:
-        texts = read_text_streams(whole, PLACE_BYTES)
+        texts = read_text_streams(whole, place_bytes)
     with closing(texts):
         begun = ((text, block) for text in texts for block in to_blocks((text,)))
         if (beginning := next(begun, None)) is None:
@@ -160,17 +168,17 @@ def _sample_file(files: FileInput, path: str, places: int) -> Iterator[_FileSamp
     ends, after = line_ends(first.format), first.start + len(first.data)
     is_converted = first.packed or first.format.rows.kind == "items"
     if whole and places and not (is_converted or path in files.stored) and after < whole.end:
-        starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
+        starts = (whole.end * place // places - place_bytes for place in range(1, places + 1))
         with open_file(path) as file:
             for place in starts:  # they do not overlap, so that no cell counts twice
                 start = max(after - 4, place, 0) // 4 * 4
-                data = file.read_at(start, min(PLACE_BYTES + 4, whole.end - start))
+                data = file.read_at(start, min(place_bytes + 4, whole.end - start))
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 skipped = after - start if start <= after else ends.first(data)
                 pieces.append(replace(first, data=data[skipped:end]))
                 after = max(after, start + end)
     records = [record for piece in pieces for record in _read_records(piece)]
-    yield _FileSample(first.path, first.format, records, findings)
+    yield FileSample(first.path, first.format, records, findings)
 
 
 def _read_records(block: TextBlock) -> list[Any]:
@@ -180,13 +188,13 @@ def _read_records(block: TextBlock) -> list[Any]:
         return []
 
 
-def _describe_spellings(sample: _FileSample, columns: Sequence[Fields]) -> Iterator[str]:
+def _describe_spellings(sample: FileSample, columns: Sequence[Fields]) -> Iterator[str]:
     for name in (name for fields in columns for name in fields.all):
         if (found := find_name(name, sample.format.rows.columns)) not in (None, name):
             yield f"{found!r} as {name!r} (header=, --header)"
 
 
-def _find_other_spelling(samples: list[_FileSample]) -> str:
+def _find_other_spelling(samples: list[FileSample]) -> str:
     """Return the first file that spells a name differently than an earlier one, or ""."""
     known: dict[str, str] = {}
     for sample in samples:
@@ -200,9 +208,7 @@ def _find_other_spelling(samples: list[_FileSample]) -> str:
 def _with_any_spelling(source: AnyInput) -> AnyInput:
     if not (isinstance(source, FileInput) and source.format.rows.kind in _NAMED_KINDS):
         return source
-    format = replace(source.format, rows=replace(source.format.rows, any_spelling=True))
-    stored = {path: replace(text, format=format) for path, text in source.stored.items()}
-    return replace(source, format=format, stored=stored)
+    return source.with_rows(any_spelling=True)
 
 
 def _find_given_mark(sources: Sequence[AnyInput]) -> str:
@@ -225,19 +231,19 @@ def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
 
 
 def _choose_mark(
-    samples: list[_FileSample], columns: Sequence[Fields], findings: dict[str, str]
+    samples: list[FileSample], columns: Sequence[Fields], findings: dict[str, str]
 ) -> str:
     """Return the decimal mark for all files, and add to ``findings`` what is worth telling."""
     places = [(sample, fields) for sample in samples for fields in columns]
     sampled = [_sample_column(sample, fields) for sample, fields in places]
     mark = choose_mark(sampled)
     for (sample, fields), column in zip(places, sampled, strict=True):
-        if marks := _describe_mark(mark, column):
+        if marks := describe_mark(mark, column):
             findings.setdefault(f"{marks} in {fields.value!r} (decimal=, --decimal)", sample.name)
     return mark
 
 
-def _sample_column(sample: _FileSample, fields: Fields) -> ColumnSample:
+def _sample_column(sample: FileSample, fields: Fields) -> ColumnSample:
     texts = Counter(cell for cell in fields.find_values(sample.records) if type(cell) is str)
     rows = (record.values() if isinstance(record, dict) else record for record in sample.records)
     tables = (row for row in rows if hasattr(row, "__iter__") and not isinstance(row, str))
@@ -246,7 +252,7 @@ def _sample_column(sample: _FileSample, fields: Fields) -> ColumnSample:
     return ColumnSample(texts, cells - texts, separator.startswith(";"))
 
 
-def _describe_mark(mark: str, column: ColumnSample) -> str:
+def describe_mark(mark: str, column: ColumnSample) -> str:
     """Name the marks with which a column is read; "" if it plainly has decimal points, or none."""
     signs = count_signs(column.texts)
     if mark == EITHER:

@@ -21,7 +21,7 @@ from map_reduce.client.inputs.items.chunking import (
     TASKS_PER_SLOT,
     stable_items,
 )
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
 from map_reduce.readers import kinds
@@ -55,6 +55,7 @@ class SampleInput(msgspec.Struct, frozen=True):
     split_bytes: tuple[int, ...]
     scale: float
     text: str
+    converters: Converters = {}
 
 
 def sample_inputs(

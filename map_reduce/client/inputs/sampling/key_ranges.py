@@ -86,7 +86,7 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
     records: list[SampledRecord] = []
     for piece in sample.pieces:
         if isinstance(piece, cutting.TextBlock):
-            records += piece.records(BYTES_MAX // POSITIONS_MIN)
+            records += piece.records(BYTES_MAX // POSITIONS_MIN, typed=True)
         else:
             splits.append(piece)
     return (*splits, *(_to_split(_thin_records(records)) if records else ()))
@@ -98,7 +98,7 @@ def sample_file_lines(files: FileInput) -> tuple[InlineItems]:
     positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
         for block in cutting.sample_blocks(files, positions, length):
-            records += block.records(length)[:: positions // POSITIONS_MIN]
+            records += block.records(length, typed=True)[:: positions // POSITIONS_MIN]
     return _to_split(_thin_records(records))
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 from map_reduce.messages.cache import ContentStamp, ObjectTokens
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.splits import TextFormat
 
 
 class SplitContent(NamedTuple):
@@ -31,6 +34,34 @@ class SplitContent(NamedTuple):
 def digest_values(*values: object) -> bytes:
     """Return a digest of plain values and messages."""
     return digest_of(msgspec.msgpack.encode(values))
+
+
+def format_for_keys(format: TextFormat) -> tuple[object, ...]:
+    """Return a format as it counts for the cache.
+
+    Without rules for cells, that is what the releases before them have encoded. The numbers of
+    converters mean nothing in another run: :func:`with_converters` adds their code instead.
+    """
+    *rows, cells = astuple(format.rows)
+    if cells is not None:
+        rows.append(replace(cells, types=tuple(replace(one, function=0) for one in cells.types)))
+    return (*astuple(format)[:-1], rows)
+
+
+def with_converters(
+    contents: Sequence[SplitContent | None], converters: Iterable[object]
+) -> list[SplitContent | None]:
+    """Return the contents of splits whose cells these functions convert."""
+    from map_reduce.fingerprints import fingerprint_items  # late: only for a job with a cache
+
+    code = fingerprint_items([*converters])
+    return [
+        content
+        and content._replace(
+            digest=digest_values(content.digest, code.digest), tokens=content.tokens + code.tokens
+        )
+        for content in contents
+    ]
 
 
 def place_of(*origins: object) -> str:

@@ -13,7 +13,12 @@ from typing import NamedTuple
 
 from map_reduce.client.inputs.files.cutting import FilePlan, TextBlock
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.stable.contents import SplitContent, digest_values, place_of
+from map_reduce.client.inputs.stable.contents import (
+    SplitContent,
+    digest_values,
+    format_for_keys,
+    place_of,
+)
 from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
 from map_reduce.errors import InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, UnreadFile
@@ -78,7 +83,8 @@ def describe_block(block: TextBlock) -> SplitContent:
     """Return the content of text that this process has read."""
     key = "" if get_record_kind(block.format).unit else block.path
     data = hash_bytes(block.data)
-    digest = digest_values("block", data, block.format, block.first_line, block.start > 0, key)
+    format = format_for_keys(block.format)
+    digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
     return SplitContent(digest, place_of(block.path, block.start), (block.path,))
 
 
@@ -92,7 +98,7 @@ def _describe_parts(scan: FileScan) -> Iterator[_Part]:
         digest = digest_values(
             "file",
             data,
-            text.format,
+            format_for_keys(text.format),
             text.first_line,
             # At the start of a file, the reader completes the format from these same bytes.
             (text.start, text.end) if of_whole_file else text.start > 0,

@@ -1,0 +1,30 @@
+"""Describes ``types=``, ``missing=`` and ``columns=`` of ``Csv`` for the readers."""
+
+from __future__ import annotations
+
+import itertools
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+
+from map_reduce.client.inputs.kinds import Converters
+from map_reduce.files import Csv
+from map_reduce.messages.splits import CellRules, ColumnType
+
+_TYPES = (int, float, Decimal, bool, date, datetime, str)
+
+_function_numbers = itertools.count(1)
+"""No two functions of this process share a number, so a job can mix any inputs and datasets."""
+
+
+def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
+    """Return the rules for the cells, and the user's functions that they refer to."""
+    types, converters = [], {}
+    for name, kind in () if isinstance(files.types, str) else files.types:
+        if any(kind is known for known in _TYPES):  # a subclass is a function like any other
+            types.append(ColumnType(name, kind.__name__))
+        else:
+            converters[number := next(_function_numbers)] = kind
+            types.append(ColumnType(name, "function", function=number))
+    rules = CellRules(tuple(types), files.missing, files.columns, files.types == "infer")
+    return rules, converters

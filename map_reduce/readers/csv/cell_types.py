@@ -1,0 +1,285 @@
+"""Reads the texts of one column of CSV as values of its type.
+
+Each type has one function for a cell, which has all rules. A column whose cells are all plain takes
+a shorter way to the same values, and each different date is made once.
+
+An *inferred* type is stricter than one that the user has named. It takes only the cells from which
+it could have been inferred, so a late ``007`` does not become 7.
+
+The forms of dates are spelled out here, because ``fromisoformat`` differs between Python versions.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import date, datetime, timedelta, timezone
+from decimal import Context, Decimal, InvalidOperation
+from functools import partial
+from itertools import repeat
+from typing import Any, NamedTuple
+
+from map_reduce.errors import shortened
+from map_reduce.messages.splits import ColumnType
+from map_reduce.util.written_numbers import (
+    EITHER,
+    NULL_TEXTS,
+    DecimalMarkError,
+    parse_number,
+    parse_plain_number,
+)
+
+ZONED = "zoned"
+"""The form of inferred timestamps that have a time zone."""
+
+KNOWN_TEXTS_MAX = 1 << 13
+"""How many different cells of a column keep their values for later batches."""
+
+_STRICT = Context(traps=[InvalidOperation])  # the user's own context could turn errors into NaN
+
+_TRUTHS = {
+    **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "0"), False),
+}
+
+_DAY = r"(\d{4})([-/])(\d\d?)\2(\d\d?)"
+_DATE = re.compile(_DAY, re.ASCII)
+_DATETIME = re.compile(
+    rf"{_DAY}(?:[Tt ](\d\d?):(\d\d)(?::(\d\d)(?:[.,](\d+))?)?"
+    r" ?(?:([Zz]|UTC)|([-+])(\d\d)(?::?([0-5]\d))?)?)?",
+    re.ASCII,
+)
+_CLOCK = r"[T ](?:[01]\d|2[0-3]):\d\d:\d\d"
+_PLAIN_DATETIMES = re.compile(rf"(?:\d{{4}}-\d\d-\d\d{_CLOCK}(?:\.\d{{6}})?\n)*", re.ASCII)
+
+_UNUSUAL_NUMBER = re.compile(r"\n-?(?:0\d|\d{16})")
+"""The beginning of a line with what may be a code or an id."""
+
+
+class Misfit(NamedTuple):
+    """Replaces a cell that does not fit its type. ``reason`` continues a sentence about it."""
+
+    reason: str
+
+
+class CellReader:
+    """Converts the cells of one column.
+
+    Args:
+        missing: the user's further texts for a missing value.
+        function: the user's function, if the column has one instead of a type.
+    """
+
+    def __init__(
+        self,
+        column: ColumnType,
+        missing: Iterable[str] = (),
+        *,
+        is_inferred: bool = False,
+        function: Callable[[str], Any] | None = None,
+    ) -> None:
+        self._column = column
+        self._missing = frozenset(missing)
+        self._is_inferred = is_inferred
+        self._function = function
+        self._known: dict[str, Any] = {}
+
+    def read(self, texts: list[str]) -> tuple[Sequence[Any], bool]:
+        """Return the values of some cells, and whether a :class:`Misfit` can be among them."""
+        if self._function is not None:  # each row gets an object of its own
+            return [self._call(self._function, text) for text in texts], True
+        if self._column.type == "str":
+            if not self._missing and "" not in texts:
+                return texts, False
+            return [None if self._is_absent(text) else text for text in texts], False
+        with suppress(ValueError, ArithmeticError):  # the rules below say what is wrong
+            if (values := self._read_plain(texts)) is not None:
+                return values, False
+        known = self._known
+        with suppress(KeyError):
+            return list(map(known.__getitem__, texts)), False
+        if len(known) > KNOWN_TEXTS_MAX:
+            known.clear()
+        new = {text: self.read_cell(text) for text in {*texts}.difference(known)}
+        known.update(new)
+        values = list(map(known.__getitem__, texts))
+        if has_misfits := Misfit in map(type, new.values()):
+            known.clear()
+        return values, has_misfits
+
+    def read_cell(self, text: str) -> Any:
+        """Return the value of a cell whose type is not ``str``; None or a :class:`Misfit`."""
+        text, kind, form = text.strip(), self._column.type, self._column.form
+        if text in NULL_TEXTS or text in self._missing:
+            return None
+        parse, description = _TYPES[kind]
+        try:
+            if not self._is_inferred or _is_evident(text, kind, form):
+                return parse(text, form)
+        except DecimalMarkError as error:
+            return Misfit(f"{error} in Csv(…)")
+        except (ValueError, ArithmeticError):
+            pass  # the message below is the same for all reasons
+        if self._is_inferred:
+            return Misfit(f"which does not fit the inferred type {kind}")
+        return Misfit(f"which is not {description}")
+
+    def _is_absent(self, text: str) -> bool:
+        """Whether a cell is missing in a column in which ``NA`` can be a word."""
+        return not text or text.strip() in self._missing
+
+    def _call(self, function: Callable[[str], Any], text: str) -> Any:
+        if self._is_absent(text):
+            return None
+        try:
+            return function(text)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  the user's function can raise anything
+            if text.strip() in NULL_TEXTS:
+                return None
+            problem = shortened(f"{type(error).__name__}: {error}", 200)
+            return Misfit(f"for which {_name_function(function)} raises {problem}")
+
+    def _read_plain(self, texts: list[str]) -> list[Any] | None:
+        """Return the values if all cells are plain numbers or timestamps; otherwise None."""
+        kind, form = self._column.type, self._column.form
+        if kind in ("date", "bool") or (self._missing and not self._missing.isdisjoint(texts)):
+            return None
+        joined = "\n".join(("", *texts, ""))
+        if joined.count("\n") != len(texts) + 1:
+            return None
+        if kind == "datetime":
+            is_plain = form != ZONED and _PLAIN_DATETIMES.fullmatch(joined, 1)
+            return list(map(datetime.fromisoformat, texts)) if is_plain else None
+        mark = "" if kind == "int" or form == EITHER else form or "."
+        if joined.encode("ascii").translate(None, f"0123456789-\n{mark}".encode()):
+            return None
+        if (self._is_inferred or kind == "float") and _UNUSUAL_NUMBER.search(joined):
+            return None
+        if mark == ",":
+            if ",\n" in joined:
+                return None
+            texts = joined[1:-1].replace(",", ".").split("\n")
+        if "\n\n" in joined:
+            make = {"int": int, "float": float}.get(kind) or partial(Decimal, context=_STRICT)
+            return [make(text) if text else None for text in texts]
+        if kind == "Decimal":
+            return list(map(Decimal, texts, repeat(_STRICT)))
+        return list(map(int if kind == "int" else float, texts))
+
+
+def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str]) -> ColumnType:
+    """Return the narrowest type that all these cells evidently have. Without values, it is str."""
+    absent = NULL_TEXTS.union(missing)
+    cells = [text for text in texts if text.strip() not in absent]
+    forms = (("int", mark), ("float", mark), ("date", ""), ("datetime", ""), ("datetime", ZONED))
+    has_digits = any(letter.isdigit() for text in cells for letter in text)
+    for kind, form in forms if has_digits else (("bool", ""),) if cells else ():
+        reader = CellReader(column := ColumnType(name, kind, form), is_inferred=True)
+        if type(reader.read_cell(cells[0])) is not Misfit and not reader.read(cells)[1]:
+            return column
+    return ColumnType(name, "str")
+
+
+def format_types(columns: Iterable[ColumnType]) -> str:
+    """Return the argument of ``Csv`` that names these types."""
+    return f"types={{{', '.join(f'{column.name!r}: {column.type}' for column in columns)}}}"
+
+
+def _name_function(function: Any) -> str:
+    name = getattr(function, "__qualname__", type(function).__name__)
+    code = getattr(function, "__code__", None)
+    return name if code is None else f"{name} ({code.co_filename}, line {code.co_firstlineno})"
+
+
+def _number_pattern(mark: str, *, is_whole: bool) -> str:
+    """A number without a plus, a leading zero, a unit, or more digits than a float can hold."""
+    groups = {".": r"|[1-9]\d{0,2}(?:,\d{3}){1,4}", ",": r"|[1-9]\d{0,2}(?:\.\d{3}){1,4}"}
+    whole = rf"(?:0|[1-9]\d{{0,14}}{groups.get(mark, '')})"
+    if is_whole:
+        return f"-?{whole}"
+    point = {",": ",", EITHER: "[.,]"}.get(mark, r"\.")
+    fraction = rf"(?:{whole}{point}\d*|{point}\d+)(?:[eE][-+]?\d+)?"
+    return rf"-?(?:{whole}(?:[eE][-+]\d+)?|{fraction}|(?i:nan|inf|infinity))"
+
+
+_EVIDENT_NUMBERS = {
+    (kind, mark): _number_pattern(mark, is_whole=kind == "int")
+    for kind in ("int", "float")
+    for mark in ("", ".", ",", EITHER)
+}
+
+
+def _is_evident(text: str, kind: str, form: str) -> bool:
+    """Whether a text can mean nothing but a value of this type, and loses nothing as one."""
+    if kind == "bool":
+        return text.lower() in ("true", "false")
+    if kind == "date":
+        return True
+    if kind != "datetime":
+        return bool(re.fullmatch(_EVIDENT_NUMBERS[kind, form], text, re.ASCII))
+    match = _DATETIME.fullmatch(text)
+    if match is None or not match[5] or (match[8] or "")[6:].strip("0"):
+        return False
+    return bool(match[9] or match[10]) == (form == ZONED)
+
+
+def _to_decimal(text: str) -> Decimal:
+    parse_plain_number(text)  # it decides what a number is
+    return Decimal(text, _STRICT)
+
+
+def _parse_decimal(text: str, mark: str) -> Decimal:
+    return parse_number(text, mark, _to_decimal)
+
+
+def _parse_int(text: str, mark: str) -> int:
+    exact = _parse_decimal(text, mark)
+    if (whole := int(exact)) != exact:
+        raise ValueError("it has a fraction")
+    return whole
+
+
+def _parse_float(text: str, mark: str) -> float:
+    number = parse_number(text, mark)
+    return float(number) if number else float(_parse_decimal(text, mark))  # it can be -0
+
+
+def _parse_bool(text: str, form: str) -> bool:
+    if (truth := _TRUTHS.get(text.lower())) is None:
+        raise ValueError("it is neither true nor false")
+    return truth
+
+
+def _parse_date(text: str, form: str) -> date:
+    if (match := _DATE.fullmatch(text)) is None:
+        raise ValueError("it is not a date")
+    return date(int(match[1]), int(match[3]), int(match[4]))
+
+
+def _parse_datetime(text: str, form: str) -> datetime:
+    if (match := _DATETIME.fullmatch(text)) is None:
+        raise ValueError("it is not a timestamp")
+    year, _, month, day, hour, minute, second, fraction, utc, sign, hours, minutes = match.groups(
+        ""
+    )
+    zone = timezone.utc if utc else None
+    if sign:
+        zone = timezone(timedelta(hours=int(sign + hours), minutes=int(sign + (minutes or "0"))))
+    clock = int(hour or 0), int(minute or 0), int(second or 0), int(fraction[:6].ljust(6, "0"))
+    return datetime(int(year), int(month), int(day), *clock, zone)
+
+
+_OTHER_FORMS = "; for other forms, pass a function of the text as the type"
+
+_TYPES: dict[str, tuple[Callable[[str, str], Any], str]] = {
+    "int": (_parse_int, "a whole number"),
+    "float": (_parse_float, "a number"),
+    "Decimal": (_parse_decimal, "a number"),
+    "bool": (_parse_bool, "true or false, yes or no, 1 or 0"),
+    "date": (_parse_date, f"a date such as 2026-12-31{_OTHER_FORMS}"),
+    "datetime": (_parse_datetime, f"a timestamp such as 2026-12-31 23:59:00{_OTHER_FORMS}"),
+}
+"""For each type, its function of a cell and the column's form, and what a cell has to be."""

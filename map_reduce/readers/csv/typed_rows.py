@@ -1,0 +1,185 @@
+"""Applies ``types=`` and ``columns=`` of ``Csv`` to batches of rows, one column at a time.
+
+The user's functions are no part of a file's format, because only workers unpickle user code. They
+travel with the job's other functions, and the format has the number under which they are found.
+
+This module is imported only if ``Csv`` has one of these arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
+from typing import Any
+
+from map_reduce.errors import (
+    FunctionError,
+    InputUnreadableError,
+    MapReduceError,
+    did_you_mean,
+    shortened,
+    shown,
+)
+from map_reduce.messages.splits import CellRules, ColumnType
+from map_reduce.readers.csv.cell_types import CellReader, Misfit, format_types, infer_type
+from map_reduce.readers.record_kind import NumberedRecords
+from map_reduce.readers.text.lines import Lines, bad_record
+from map_reduce.util.attempt_local import AttemptLocal
+from map_reduce.util.column_names import find_name
+from map_reduce.util.written_numbers import EITHER
+
+CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
+    lambda: MapReduceError("the functions in types= can be called only by the thread of a task")
+)
+"""The user's functions for columns, by ``ColumnType.function``."""
+
+_DICT_ONLY = {dict}
+
+
+def find_columns(rules: CellRules, names: Sequence[str], path: str) -> dict[str, str]:
+    """Return the names that the rules use, each with its spelling among the names of a file.
+
+    Raises:
+        InputUnreadableError: the file lacks a column that the user has named.
+    """
+    typed = () if rules.is_inferred else [column.name for column in rules.types]
+    found = {}
+    for argument, wanted in (("columns", rules.columns), ("types", typed)):
+        for name in wanted:
+            if (spelled := find_name(name, names)) is None:
+                hint = did_you_mean(name, names)
+                raise InputUnreadableError(
+                    f"{path!r} has no column {name!r}{hint}, which {argument}= names. Its columns "
+                    f"are {shortened(', '.join(map(repr, names)), 300)}"
+                )
+            found[name] = spelled
+    return found
+
+
+class TypedRows:
+    """Converts and selects the cells of one text.
+
+    Raises:
+        InputUnreadableError: the text lacks a column that the user has named.
+    """
+
+    def __init__(self, lines: Lines, rules: CellRules) -> None:
+        names = lines.format.rows.columns
+        spelled = find_columns(rules, names, lines.path)
+        self._lines = lines
+        self._rules = rules
+        self._selected = {name: spelled[name] for name in rules.columns}
+        self._types = {
+            name: column
+            for name, column in _match_types(rules, names, spelled, lines.path).items()
+            if not rules.columns or name in self._selected.values()
+        }
+        self._readers = {
+            name: CellReader(
+                column,
+                rules.missing,
+                is_inferred=rules.is_inferred,
+                function=_find_function(column),
+            )
+            for name, column in self._types.items()
+        }
+
+    def convert(self, batches: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
+        """Yield the same batches with finished rows. Raises as :func:`bad_record`."""
+        for numbers, records, bytes_in in batches:
+            if {*map(type, records)} == _DICT_ONLY:
+                yield numbers, self._convert(numbers, records), bytes_in
+                continue
+            places = [at for at, record in enumerate(records) if type(record) is dict]
+            rows = self._convert([numbers[at] for at in places], [records[at] for at in places])
+            for at, row in zip(places, rows, strict=True):
+                records[at] = row
+            yield numbers, records, bytes_in
+
+    def _convert(self, numbers: Sequence[int], rows: list[Any]) -> list[Any]:
+        if not rows:
+            return rows
+        changed: dict[str, Sequence[Any]] = {}
+        misfits: dict[int, tuple[str, Misfit]] = {}
+        for name, reader in self._readers.items():
+            texts = list(map(itemgetter(name), rows))
+            values, can_have_misfits = reader.read(texts)
+            if values is not texts:
+                changed[name] = values
+            for at, value in enumerate(values) if can_have_misfits else ():
+                if type(value) is Misfit:
+                    misfits.setdefault(at, (name, value))
+        bad = {at: self._refuse(numbers[at], rows[at], *misfits[at]) for at in sorted(misfits)}
+        if self._selected:
+            changed = {
+                name: changed.get(own) or list(map(itemgetter(own), rows))
+                for name, own in self._selected.items()
+            }
+            rows = [{} for _ in rows]
+        for name, values in changed.items():
+            for row, value in zip(rows, values, strict=True):
+                row[name] = value
+        for at, record in bad.items():
+            rows[at] = record
+        return rows
+
+    def _refuse(self, number: int, row: dict[str, str], name: str, misfit: Misfit) -> Any:
+        text, column, rules = row[name], self._types[name], self._rules
+        reason = f"has {shown(text)} in column {name!r}, {misfit.reason}. "
+        if rules.is_inferred:
+            wider = _widen(column, text)
+            types = format_types(wider if one is column else one for one in rules.types)
+            reason += f"To read it as {wider.type}, pass Csv(…, {types}). "
+        reason += f"If it means that there is no value, pass missing=[{shown(text.strip())}]"
+        separator = self._lines.format.rows.separator or ","
+        line = separator.join(_quote(cell, separator[0]) for cell in row.values())
+        return bad_record(self._lines, number, line, reason)
+
+
+def _match_types(
+    rules: CellRules, names: Sequence[str], spelled: Mapping[str, str], path: str
+) -> dict[str, ColumnType]:
+    """Return the types by the names of a file. A column that no sample has had is text."""
+    if rules.is_inferred:
+        known = {column.name: column for column in rules.types}
+        others = [name for name in known if name not in names]
+        return {
+            name: known.get(name)
+            or known.get(find_name(name, others) or name, ColumnType(name, "str"))
+            for name in names
+        }
+    types: dict[str, ColumnType] = {}
+    for column in rules.types:
+        if (first := types.setdefault(spelled[column.name], column)) is not column:
+            raise InputUnreadableError(
+                f"{first.name!r} and {column.name!r} in types= are both the column "
+                f"{spelled[column.name]!r} of {path!r}; leave one out"
+            )
+    return types
+
+
+def _find_function(column: ColumnType) -> Callable[[str], Any] | None:
+    if not column.function:
+        return None
+    with CONVERTERS.lock:
+        function = (CONVERTERS.find() or {}).get(column.function)
+    if function is None:
+        raise FunctionError(
+            f"the function for the column {column.name!r} is not here. If this is a dataset with "
+            "functions in types=, only the program that has stored it can read it"
+        )
+    return function
+
+
+def _widen(column: ColumnType, text: str) -> ColumnType:
+    """Return the type for an inferred column that also takes this cell."""
+    own = infer_type(column.name, [text], EITHER if column.form != "," else ",", ()).type
+    kinds = {own, column.type}
+    if kinds <= {"int", "float"}:
+        return ColumnType(column.name, "float")
+    return ColumnType(column.name, "datetime" if kinds <= {"date", "datetime"} else "str")
+
+
+def _quote(cell: str, separator: str) -> str:
+    needs_quotes = separator in cell or '"' in cell or "\n" in cell
+    return '"{}"'.format(cell.replace('"', '""')) if needs_quotes else cell

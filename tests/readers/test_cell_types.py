@@ -1,0 +1,120 @@
+"""The values of typed cells of CSV, and the types that are inferred."""
+
+from __future__ import annotations
+
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from map_reduce.client.inputs.stable.contents import format_for_keys
+from map_reduce.messages.splits import ColumnType, Rows, TextFormat
+from map_reduce.readers.csv.cell_types import CellReader, Misfit, infer_type
+
+WEST = timezone(-timedelta(hours=3, minutes=30))
+
+
+def read(kind: str, text: str, mark: str = "") -> Any:
+    [value], _ = CellReader(ColumnType("x", kind, mark), ["-999"]).read([text])
+    return Misfit if type(value) is Misfit else value
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "value"),
+    [
+        ("int", " 007 ", 7),
+        ("int", "3.0", 3),
+        ("int", "9007199254740993.0", 9007199254740993),
+        ("int", "3.5", Misfit),
+        ("int", "nan", Misfit),
+        ("int", "-999", None),
+        ("int", "NULL", None),
+        ("float", "3", 3.0),
+        ("float", "9" * 400, Misfit),
+        ("Decimal", "($1,200.10)", Decimal("-1200.10")),
+        ("Decimal", "0." + "1" * 40, Decimal("0." + "1" * 40)),
+        ("Decimal", "1.2.3", Misfit),
+        ("bool", "FALSE", False),
+        ("bool", "1", True),
+        ("bool", "2", Misfit),
+        ("date", "2026/1/2", date(2026, 1, 2)),
+        ("date", "2026-02-30", Misfit),
+        ("date", "2026-W01-1", Misfit),
+        ("date", "2026-01-02 03:04:05", Misfit),
+        ("datetime", "2026-01-02", datetime(2026, 1, 2)),
+        ("datetime", "2026-01-02 03:04:05", datetime(2026, 1, 2, 3, 4, 5)),
+        ("datetime", "2026-01-02T03:04:05.5Z", datetime(2026, 1, 2, 3, 4, 5, 500000, timezone.utc)),
+        ("datetime", "2026-01-02 03:04-0330", datetime(2026, 1, 2, 3, 4, tzinfo=WEST)),
+        ("datetime", "2026-01-02 24:00:00", Misfit),
+        ("str", "NA", "NA"),
+        ("str", "", None),
+        ("str", "-999", None),
+    ],
+)
+def test_a_cell_has_one_value(kind: str, text: str, value: Any) -> None:
+    assert repr(read(kind, text)) == repr(value)
+
+
+@given(
+    st.lists(st.text("0019-.,\n", max_size=4) | st.just("1" * 17), min_size=1, max_size=3),
+    st.sampled_from(["", ".", ",", "either"]),
+)
+def test_whole_columns_are_read_as_single_cells_are(texts: list[str], mark: str) -> None:
+    for kind, is_inferred in [
+        *((kind, False) for kind in ("int", "float", "Decimal")),
+        *((kind, True) for kind in ("int", "float")),
+    ]:
+        reader = CellReader(ColumnType("x", kind, mark), is_inferred=is_inferred)
+        assert repr(reader.read(texts)[0]) == repr([*map(reader.read_cell, texts)])
+
+
+def test_a_function_is_called_for_each_cell_and_can_take_na() -> None:
+    column = ColumnType("x", "function")
+    values, _ = CellReader(column, function=str.split).read(["NA", "NA", ""])
+    assert values == [["NA"], ["NA"], None]
+    assert values[0] is not values[1]
+    assert CellReader(column, function=complex).read(["NA"])[0] == [None]
+
+
+@pytest.mark.parametrize(
+    ("texts", "kind"),
+    [
+        (["1", "-20", "", "NA"], "int"),
+        (["1", "2.5", "1e-05", "NaN"], "float"),
+        (["true", "False"], "bool"),
+        (["2026-01-02"], "date"),
+        (["2026-01-02 03:04"], "datetime"),
+        (["2026-01-02T03:04:05Z", "2026-01-02T03:04:05+01:00"], "datetime"),
+        *(
+            (texts, "str")
+            for texts in (
+                ["1", "007"],
+                ["1", "1234567890123456"],
+                ["+4930123"],
+                ["12E3"],
+                ["1_000"],
+                ["$5"],
+                ["1", "true"],
+                ["yes", "no"],
+                ["Nan"],
+                ["", "NA"],
+                ["01/02/2026"],
+                ["2026-01-02", "2026-01-02 03:04"],
+                ["2026-01-02 03:04Z", "2026-01-02 03:04"],
+                ["2026-01-02 03:04:05.123456789"],
+            )
+        ),
+    ],
+)
+def test_only_evident_types_are_inferred(texts: list[str], kind: str) -> None:
+    assert infer_type("x", texts, "", ()).type == kind
+
+
+def test_text_has_the_key_that_releases_have_stored() -> None:
+    rows = ["csv", "", [], True, 0, "", "", True, [], [], False, 0, False, False, False, "", "", ""]
+    encoded = msgspec.msgpack.encode(format_for_keys(TextFormat(rows=Rows("csv"))))
+    assert encoded == msgspec.msgpack.encode(["utf-8", "strict", "", "\n", rows])
