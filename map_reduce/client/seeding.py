@@ -56,7 +56,7 @@ def seed_reduce(reduce: Any, combine: Any, seeder: Seeder) -> tuple[Any, Any]:
 
 def _can_draw(function: Any) -> bool:
     if isinstance(function, reducers.Reducer):
-        return not function.combines  # a dict of reducers can have functions of the user
+        return function.calls_functions
     return function is not None and not isinstance(recognise_sum(function), PlainSum)
 
 

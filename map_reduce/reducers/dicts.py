@@ -103,12 +103,15 @@ def as_reducer(reduce: Any) -> Any:
         raise FunctionError(
             "the dict of reducers is empty: name at least one, as in {'total': reducers.sum}"
         )
-    return _DictReducer({name: _checked(name, as_reducer(part)) for name, part in reduce.items()})
+    parts = {
+        name: check_reducer(f"{shown(name)} in the dict of reducers", as_reducer(part))
+        for name, part in reduce.items()
+    }
+    return _DictReducer(parts)
 
 
-def _checked(name: Any, part: Any) -> Any:
-    """Return an entry of a dict of reducers, or raise FunctionError if it is no reduce function."""
-    where = f"{shown(name)} in the dict of reducers"
+def check_reducer(where: str, part: Any) -> Any:
+    """Return one of several reducers, or raise FunctionError if it is no reduce function."""
     if not callable(part):
         raise FunctionError(
             f"{where} must be a function reduce(key, values) or a ready-made reducer such as "

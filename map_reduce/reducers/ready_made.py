@@ -61,6 +61,10 @@ class Left(Part):
     """Values that were left as they are, because combining them failed. The reducer says why."""
 
 
+class SeveralValues(list[Any]):
+    """A result of a combiner that replaces a key's values by these, and not by one."""
+
+
 class Reducer:
     """A ready-made ``reduce`` function.
 
@@ -83,6 +87,11 @@ class Reducer:
 
     def __reduce__(self) -> Any:
         return named, (self.name,)
+
+    @property
+    def calls_functions(self) -> bool:
+        """Whether its last call for a key can call a reduce function of the user."""
+        return not self.combines
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         """The result for a key.

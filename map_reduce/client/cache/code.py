@@ -8,6 +8,7 @@ comment, or a step in another branch, changes nothing.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import chain
 from typing import Any, NamedTuple
 
 from msgspec.structs import asdict, astuple
@@ -110,9 +111,13 @@ class Fingerprinter:
 
 
 def _unwrap(value: Any) -> tuple[Any, ...]:
-    """Return the fields of a wrapper for seeds, since its data counts even under a version."""
-    is_wrapper = isinstance(value, plan.PlanFunction | SeededReduce)
-    return (type(value).__name__, *astuple(value)) if is_wrapper else (value,)
+    """Return the fields of a function of the library, since its data counts even under a version,
+    and the parts of a tuple that has functions."""
+    if isinstance(value, plan.PlanFunction | SeededReduce):
+        return type(value).__name__, *chain.from_iterable(map(_unwrap, astuple(value)))
+    if isinstance(value, tuple) and any(map(callable, value)):
+        return len(value), *value
+    return (value,)
 
 
 def _describe_end(output: plan.StageOutput) -> str:

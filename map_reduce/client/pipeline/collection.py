@@ -10,6 +10,7 @@ from collections.abc import (
     Coroutine,
     Iterable,
     Mapping,
+    Sequence,
 )
 from typing import Any, Literal, TypeVar, get_args, overload
 
@@ -37,6 +38,14 @@ T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
 K = TypeVar("K")
 V = TypeVar("V")
+
+Column = Callable[[U], Any] | str | int
+"""A function that returns a value of a row, or the column that has it."""
+
+Reduce = Callable[[Any, list[Any]], Any] | Mapping[str, Any]
+
+Figure = Reduce | tuple[Column[U], Reduce]
+"""A reducer of a group's rows, or a column and a reducer of its values."""
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
@@ -206,6 +215,35 @@ class Pipeline(Actions[T_co]):
             return self._apply(name, plan.CallItems(function, policy, "flat_map", size))
         return self._apply(name, plan.MapBatches(function, size))
 
+    def select(self, /, *names: str, **columns: Column[T_co]) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict with only these columns.
+
+        >>> sales = server.read([{"id": 1, "city": "Rome", "cents": 250}])
+        >>> sales.select("id", place="city", amount=lambda sale: sale["cents"] / 100).collect()
+        [{'id': 1, 'place': 'Rome', 'amount': 2.5}]
+
+        Args:
+            names: the columns that keep their names.
+            columns: for each new column, a function of the row, or the column that it renames.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.select, names, columns)
+
+    def assign(self, /, **columns: Callable[[Any], Any] | str) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict with all its columns and these.
+
+        >>> server.read([{"cents": 250}]).assign(amount=lambda sale: sale["cents"] / 100).collect()
+        [{'cents': 250, 'amount': 2.5}]
+
+        Args:
+            columns: for each column, a function of the row, or the column that it copies. It sees
+                the columns that are assigned before it, and replaces a column of the same name.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.assign, columns)
+
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.
 
@@ -315,10 +353,46 @@ class Pipeline(Actions[T_co]):
         by = check_key("distinct", key)
         return self._then(steps.DistinctStep, name_call("distinct", by), by)
 
-    def sort(self, key: KeyOf[T_co] | None = None, reverse: bool = False) -> Pipeline[T_co]:
-        """Sort the items as :func:`sorted` does. None comes before all other keys, and NaN after
-        all numbers."""
+    def aggregate(
+        self, /, by: KeyOf[T_co] | Mapping[str, Column[T_co]] | None = None, **figures: Figure[T_co]
+    ) -> Pipeline[dict[str, Any]]:
+        """Give a dict for each group, with the columns of its key and the figures.
+
+        >>> from map_reduce import reducers
+        >>> sales = server.read([{"city": "Rome", "amount": 5}, {"city": "Rome", "amount": None}])
+        >>> sales.aggregate("city", sales=reducers.count, total=("amount", reducers.sum)).collect()
+        [{'city': 'Rome', 'sales': 2, 'total': 5}]
+
+        Args:
+            by: a column, a list of columns, or a dict of new names with a column or function for
+                each. The column of a function without a name is "key". Without ``by`` there is
+                exactly one row, also for no input.
+            figures: each is a reducer, which gets the rows, or (column or function, reducer), which
+                gets the values that are not None. Of no values, a count is 0, and any other None.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.aggregate, by, figures)
+
+    def sort(
+        self, key: KeyOf[T_co] | None = None, reverse: bool | Sequence[bool] = False
+    ) -> Pipeline[T_co]:
+        """Sort the items as :func:`sorted` does. None is smaller than all other keys, and NaN is
+        larger than all numbers.
+
+        >>> scores = server.read([("b", 1), ("c", 2), ("a", 1)])
+        >>> scores.sort([1, 0], reverse=[True, False]).collect()
+        [('c', 2), ('a', 1), ('b', 1)]
+
+        Args:
+            reverse: whether the largest comes first. A list says so for each column of the key, or
+                for each part of the tuples that a function returns.
+        """
         by = check_key("sort", key)
+        if isinstance(reverse, list | tuple):
+            from map_reduce.client.pipeline import row_steps
+
+            return self._derive(row_steps.sort, by, reverse)
         return self._then(steps.SortStep, name_call("sort", by), by, bool(reverse))
 
     @overload
@@ -438,6 +512,11 @@ class Pipeline(Actions[T_co]):
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)
+
+    def _derive(self, add_steps: Callable[..., steps.Step], *arguments: Any) -> Pipeline[Any]:
+        """Return the pipeline with the steps that a function of ``row_steps.py`` adds."""
+        last = add_steps(self._step, *arguments, self._runner.open_source)
+        return Pipeline(self._runner, last, self._options)
 
     def _then(
         self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...

@@ -25,6 +25,7 @@ from map_reduce.execution.map.collectors.contract import (
 from map_reduce.execution.map.unfinished import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
+from map_reduce.reducers.ready_made import SeveralValues
 from map_reduce.util.native import compiled
 
 PAIRS_PER_SWEEP = 1 << 18
@@ -97,7 +98,8 @@ class GroupCollector:
         for key, values in self.groups.items():
             if len(values) > length_max:
                 try:
-                    values[:] = [combine(key, values[:])]
+                    combined = combine(key, values[:])
+                    values[:] = combined if type(combined) is SeveralValues else [combined]
                 except BaseException as error:
                     failure = _combiner_failure(key, error)
                     is_fatal = failure.is_out_of_memory or failure.affects_whole_job

@@ -1,0 +1,186 @@
+"""Derives ``select``, ``assign``, ``aggregate`` and a sort in several directions from other steps.
+
+=================== ===========================================================================
+select, assign      a map
+aggregate           a map to (key, values), a reduction, and a map to rows. Without a key, one
+                    more pair makes sure that the group exists
+sort                a stable sort for each run of columns with one direction, the last run first
+=================== ===========================================================================
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import Any
+
+from map_reduce import reducers
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.arguments import (
+    check_function,
+    check_key,
+    find_user_line,
+    name_call,
+)
+from map_reduce.client.pipeline.named_columns import OpenSource, as_rows
+from map_reduce.errors import ConfigError, FunctionError, shown
+from map_reduce.execution.pipeline import plan, rows
+from map_reduce.execution.pipeline.rows import Source
+from map_reduce.reducers.dicts import check_reducer
+from map_reduce.reducers.figures import NO_ROW, Figure, Figures
+
+_FIGURE = 'total=("amount", reducers.sum)'
+
+
+def select(
+    last: steps.Step, names: Sequence[Any], columns: Mapping[str, Any], open_source: OpenSource
+) -> steps.Step:
+    """Return the step of ``select(*names, **columns)``."""
+    for name in names:
+        if not isinstance(name, str):
+            raise ConfigError(
+                f"select needs names of columns, not {shown(name)}; write them one by one, as in "
+                'select("a", "b") or select(*names), and give a function a name: select(c=function)'
+            )
+    if not (names or columns):
+        raise ConfigError('select needs at least one column, as in select("a", c=function)')
+    all_names = _check_unique("select", (*names, *columns))
+    sources = (*names, *(_check_source("select", *column) for column in columns.items()))
+    last = as_rows(last, sources, open_source)
+    return _map(name_call("select", all_names), last, rows.SelectColumns(all_names, sources))
+
+
+def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource) -> steps.Step:
+    """Return the step of ``assign(**columns)``."""
+    if not columns:
+        raise ConfigError("assign needs at least one column, as in assign(c=function)")
+    names = tuple(columns)
+    sources = tuple(_check_source("assign", *one, takes_position=False) for one in columns.items())
+    read = tuple(source for at, source in enumerate(sources) if source not in names[:at])
+    last = as_rows(last, read, open_source)
+    return _map(name_call("assign", names), last, rows.AssignColumns(names, sources))
+
+
+def aggregate(
+    last: steps.Step, by: Any, given: Mapping[str, Any], open_source: OpenSource
+) -> steps.Step:
+    """Return the last step of ``aggregate(by, **given)``."""
+    key_names, key = _check_by(by)
+    if key == () and not given:
+        raise ConfigError(f'aggregate needs a key or a figure, as in aggregate("city", {_FIGURE})')
+    _check_unique("aggregate", (*_as_tuple(key_names), *given))
+    sources: list[Source] = []
+    figures = tuple(_check_figure(name, figure, sources) for name, figure in given.items())
+
+    name, place = name_call("aggregate", key_names or None), find_user_line()
+    last = as_rows(last, (*_as_tuple(key), *sources), open_source)
+    last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
+    if key == ():
+        no_row = steps.ReadStep(name, place, (), (open_source([((), NO_ROW)]),))
+        last = steps.ConcatStep(name, place, (last, no_row))
+    last = steps.ReduceStep(name, place, (last,), Figures(figures), None)
+    return _map(name, last, rows.GroupAsRow(key_names))
+
+
+def sort(
+    last: steps.Step, key: plan.ItemKey, directions: Sequence[Any], open_source: OpenSource
+) -> steps.Step:
+    """Return the last step of a sort with one direction for each part of the key."""
+    if not directions or any(one not in (True, False) for one in directions):
+        raise ConfigError(
+            f"reverse is {shown(directions)}; it can be True, False, or a list with one of these "
+            "for each column"
+        )
+    name, place = name_call("sort", key), find_user_line()
+    has_columns = key is not None and not callable(key)
+    if has_columns:
+        columns = _as_tuple(key)
+        if len(columns) != len(directions):
+            raise ConfigError(
+                f"{name} needs one direction for each column, but reverse is {shown(directions)}"
+            )
+        last = as_rows(last, key, open_source)
+    else:
+        columns = tuple(range(len(directions)))
+        last = _map(name, last, rows.KeyBeforeItem(key, len(directions)))
+    pairs = zip(columns, map(bool, directions), strict=True)
+    runs = [(way, [column for column, _ in run]) for way, run in groupby(pairs, lambda p: p[1])]
+    for reverse, run in reversed(runs):
+        last = steps.SortStep(name, place, (last,), tuple(run) if run[1:] else run[0], reverse)
+    return last if has_columns else _map(name, last, rows.without_key)
+
+
+def _map(name: str, last: steps.Step, function: Callable[[Any], Any]) -> steps.Step:
+    return steps.ItemStep(name, find_user_line(), (last,), plan.MapItems(function))
+
+
+def _as_tuple(value: Any) -> tuple[Any, ...]:
+    return value if isinstance(value, tuple) else (value,)
+
+
+def _check_unique(method: str, names: Iterable[str]) -> tuple[str, ...]:
+    counts = Counter(names)
+    for name, count in counts.items():
+        if count > 1:
+            raise ConfigError(
+                f"{method} would give two columns the name {name!r}; give one of them another name"
+            )
+    return tuple(counts)
+
+
+def _check_source(method: str, name: str, source: Any, takes_position: bool = True) -> Source:
+    if isinstance(source, str) or (takes_position and type(source) is int):
+        return source
+    if callable(source):
+        return check_function(method, source)
+    raise FunctionError(
+        f"{name!r} in {method} needs a function of the row or the name of a column, not "
+        f"{shown(source)}; for the same value in all rows, write lambda row: {shown(source)}"
+    )
+
+
+def _check_by(by: Any) -> tuple[str | tuple[str, ...], Source | tuple[Source, ...]]:
+    """Return the name and the source of the key's column, or a tuple of each for several."""
+    if by is None or (isinstance(by, list | tuple) and not by):
+        return (), ()
+    if isinstance(by, Mapping):
+        parts = list(by.values())
+    else:
+        parts = list(by) if isinstance(by, list | tuple) else [by]
+    if any(isinstance(part, reducers.Reducer) for part in parts):
+        raise ConfigError(
+            f"by is the key of aggregate, not a figure such as {shown(by)}; give each figure a "
+            f"name other than by, as in aggregate(rows=reducers.count, {_FIGURE})"
+        )
+    if isinstance(by, Mapping) and all(isinstance(name, str) for name in by):
+        return tuple(by), tuple(_check_source("aggregate", *part) for part in by.items())
+    if not callable(by) and any(map(callable, parts)):
+        raise FunctionError(
+            "a function in the key of aggregate needs a name for its column, as in "
+            'by={"city": "city", "year": function}'
+        )
+    key = check_key("aggregate", by)
+    if not isinstance(key, tuple):
+        return key if isinstance(key, str) else "key", key
+    return tuple(one if isinstance(one, str) else f"key_{at}" for at, one in enumerate(key)), key
+
+
+def _check_figure(name: str, figure: Any, sources: list[Source]) -> Figure:
+    """Return a figure, and add its source to ``sources`` if no other figure has that."""
+    source, reducer = None, figure
+    if isinstance(figure, tuple | list):
+        if len(figure) != 2 or isinstance(figure[0], reducers.Reducer) or figure[0] is None:
+            raise FunctionError(
+                f"the figure {name!r} is {shown(figure)}; it can be a reducer, or a column and "
+                f"then a reducer, as in {_FIGURE}"
+            )
+        source, reducer = _check_source("aggregate", name, figure[0]), figure[1]
+    reducer = check_reducer(f"the reducer of the figure {name!r}", reducers.as_reducer(reducer))
+    check_function("aggregate", reducer)
+    if source is None and reducer is reducers.count:
+        return Figure(name, reducer, None, False, "")
+    if source not in sources:
+        sources.append(source)
+    column = source if isinstance(source, str) else ""
+    return Figure(name, reducer, sources.index(source), source is not None, column)

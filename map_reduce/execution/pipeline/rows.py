@@ -1,0 +1,143 @@
+"""The functions that make and take apart rows, for ``select``, ``assign``, ``aggregate`` and a sort
+in several directions. Their fields say which columns they read, and which they give.
+
+Pickled plans name these classes, so their names and the order of their fields are a format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from operator import itemgetter
+from typing import Any
+
+from map_reduce.errors import shown
+from map_reduce.execution.pipeline.keys import KeyFunction, key_function
+from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
+
+Source = Callable[[Any], Any] | str | int | None
+"""Where a value comes from: a function of the row, a column, or (None) the row itself."""
+
+Row = dict[str, Any]
+
+
+class NewColumns(PlanFunction, frozen=True, dict=True):
+    """Makes a row in which each of ``names`` has the value of its source."""
+
+    names: tuple[str, ...]
+    sources: tuple[Source, ...]
+
+    @cached_property
+    def _getters(self) -> list[tuple[str, KeyFunction]]:
+        return list(zip(self.names, map(key_function, self.sources), strict=True))
+
+
+class SelectColumns(NewColumns, frozen=True, dict=True):
+    """The new row has only these columns."""
+
+    def __call__(self, row: Any) -> Row:
+        if self._only_copies:
+            try:
+                return {name: row[name] for name in self.names}
+            except (LookupError, TypeError):
+                pass  # the getters also find nested columns and attributes, or say what is missing
+        return {name: get(row) for name, get in self._getters}
+
+    @cached_property
+    def _only_copies(self) -> bool:
+        return self.names == self.sources
+
+
+class AssignColumns(NewColumns, frozen=True, dict=True):
+    """The new row also has the other columns. Each source sees the columns before it."""
+
+    def __call__(self, row: Any) -> Row:
+        if type(row) is not dict and not isinstance(row, Mapping):
+            raise TypeError(
+                f"assign needs rows that are dicts, not {shown(row)}, of type "
+                f"{type(row).__name__}. Read a table with Csv(…), JsonLines(…) or Parquet(…), "
+                "join with merge=True, or make the rows with select"
+            )
+        new: Row = row  # type: ignore[assignment]  # there is at least one column
+        for name, get in self._getters:
+            new = {**new, name: get(new)}
+        return new
+
+
+class KeyAndValues(PlanFunction, frozen=True, dict=True):
+    """Makes a pair of a row: the key of its group, and a tuple of the values that figures need.
+
+    A ``key`` that is a tuple has the source of each of its parts.
+    """
+
+    key: Source | tuple[Source, ...]
+    sources: tuple[Source, ...]
+
+    def __call__(self, row: Any) -> tuple[Any, tuple[Any, ...]]:
+        get_key, get_values = self._getters
+        return get_key(row), get_values(row)
+
+    @cached_property
+    def _getters(self) -> tuple[KeyFunction, KeyFunction]:
+        key = self.key
+        get_key = _tuple_function(key) if isinstance(key, tuple) else key_function(key)
+        return get_key, _tuple_function(self.sources)
+
+
+def _tuple_function(sources: tuple[Source, ...]) -> Callable[[Any], tuple[Any, ...]]:
+    """Return the function that gives the values of these sources."""
+    getters = list(map(key_function, sources))
+    if not getters:
+        return lambda row: ()
+    if len(getters) == 1:
+        [only] = getters
+        return lambda row: (only(row),)
+
+    def get_each(row: Any) -> tuple[Any, ...]:
+        return tuple([get(row) for get in getters])
+
+    if not all(isinstance(source, str | int) for source in sources):
+        return get_each
+    get_all = itemgetter(*sources)
+
+    def get_columns(row: Any) -> Any:
+        try:
+            return get_all(row)
+        except (LookupError, TypeError):
+            pass  # the getters also find nested columns and attributes, or say what is missing
+        return get_each(row)
+
+    return get_columns
+
+
+class GroupAsRow(PlanFunction, frozen=True):
+    """Makes a row of a group's key and figures. ``key`` names the key's column, or its columns."""
+
+    key: str | tuple[str, ...]
+
+    def __call__(self, group: tuple[Any, Row]) -> Row:
+        key, figures = group
+        if isinstance(self.key, str):
+            return {self.key: key, **figures}
+        return dict(zip(self.key, key, strict=True), **figures)
+
+
+class KeyBeforeItem(PlanFunction, frozen=True):
+    """Makes a tuple of the ``length`` parts of an item's key, and then the item."""
+
+    key: ItemKey
+    length: int
+
+    def __call__(self, item: Any) -> tuple[Any, ...]:
+        key = self.key(item) if callable(self.key) else item
+        if not isinstance(key, tuple | list) or len(key) != self.length:
+            raise ValueError(
+                f"reverse has {self.length} directions, so each key must be a tuple of "
+                f"{self.length} values, not {shown(key)}"
+            )
+        return (*key, item)
+
+
+def without_key(keyed: tuple[Any, ...]) -> Any:
+    """Return the item of a result of :class:`KeyBeforeItem`."""
+    return keyed[-1]
