@@ -15,7 +15,7 @@ from typing import Any
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.detection.file_choice import NAMES_SHOWN, FileChoice
-from map_reduce.readers.detection.names import is_readme
+from map_reduce.readers.detection.names import is_hidden_name, is_readme
 from map_reduce.readers.storage.streams import PushbackStream, Stream
 from map_reduce.readers.storage.unpacking import detect_packing, open_members
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
@@ -142,8 +142,8 @@ def _split(name: str) -> list[str]:
 
 
 def _is_hidden(name: str) -> bool:
-    """Whether a file or folder is hidden, or one that macOS, Windows or Office adds."""
-    return name.startswith((".", "~$")) or name in _METADATA
+    """Whether a file or folder is hidden, or one that macOS or Windows adds to an archive."""
+    return is_hidden_name(name) or name in _METADATA
 
 
 def _matches(parts: list[str], wanted: list[str]) -> bool:

@@ -297,6 +297,13 @@ def test_wildcards_enter_neither_hidden_nor_temporary_folders(anywhere: Place) -
     assert anywhere.read(Csv, "_temporary/**") == [{"name": "_temporary/0/a"}]
 
 
+def test_wildcards_leave_out_the_lock_files_of_office(anywhere: Place) -> None:
+    for name in ("a.xlsx", "~$a.xlsx", "~b.xlsx", "sub/~$c.xlsx"):
+        anywhere.put(name, name.encode())
+    assert anywhere.read(Files, "*.xlsx") == anywhere.read(Files, "**") == ["a.xlsx", "~b.xlsx"]
+    assert anywhere.read(Files, "~$*") == anywhere.read(Files, "~$a.xlsx") == ["~$a.xlsx"]
+
+
 def test_patterns_that_overlap_read_a_file_once(anywhere: Place) -> None:
     for name in ("a.log", "a.txt", "b.log"):
         anywhere.put(name, name.encode())

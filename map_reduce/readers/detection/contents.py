@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.detection.names import format_of_name, is_document
+from map_reduce.readers.detection.names import format_of_name, is_document, is_hidden_name
 from map_reduce.readers.record_kind import RecordKind
 from map_reduce.util.nested import MISSING, find_nested
 
@@ -33,7 +33,7 @@ def format_of_files(files: Iterable[tuple[str, str]]) -> str:
     """
     first = ""
     for path, format in islice(files, FILES_MAX):
-        is_aside = os.path.basename(path).startswith(".") or is_document(path)
+        is_aside = is_hidden_name(os.path.basename(path)) or is_document(path)
         if not format or format_of_name(path) or not (format == "lines" or is_aside):
             return format
         first = first or format

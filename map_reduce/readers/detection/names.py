@@ -22,6 +22,12 @@ _README = re.compile(
 )
 
 
+def is_hidden_name(name: str) -> bool:
+    """Return whether a file or folder is hidden. Office hides its lock files, such as
+    ``~$a.xlsx``, which it keeps beside an open document."""
+    return name.startswith((".", "~$"))
+
+
 def is_readme(path: str) -> bool:
     """Return whether a name is that of a README or a licence."""
     return bool(_README.search(path))

@@ -18,6 +18,7 @@ from map_reduce.errors import (
     InputMissingError,
     shortened,
 )
+from map_reduce.readers.detection.names import is_hidden_name
 from map_reduce.readers.storage import local
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
@@ -97,7 +98,7 @@ def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
             if is_folder and wanted.enters((name,)):
                 path = os.path.join(folder, name)
                 is_link = os.path.islink(path)
-                if is_link and wanted.is_recursive(()) and not name.startswith("."):
+                if is_link and wanted.is_recursive(()) and not is_hidden_name(name):
                     links.append(path)
                 folders.append((path, wanted.below(name, is_link=is_link or name == os.curdir)))
 

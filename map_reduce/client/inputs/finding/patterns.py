@@ -1,7 +1,7 @@
 """Matches paths against a pattern, by the same rules on disk and in stores.
 
-Wildcards do not match names that begin with a dot. ``**`` stands for any number of folders, but not
-for links to folders, as in bash.
+Wildcards do not match hidden names, which begin with a dot or ``~$``. ``**`` stands for any number
+of folders, but not for links to folders, as in bash.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ import copy
 import fnmatch
 import re
 from collections.abc import Iterable, Sequence
+
+from map_reduce.readers.detection.names import is_hidden_name
 
 TEMPORARY = "_temporary"
 """The folder in which Spark and Hadoop keep the output of unfinished and failed tasks."""
@@ -95,7 +97,7 @@ class PathPattern:
 def _is_visible(name: str, part: str) -> bool:
     """Whether a name is not hidden from this part of a pattern. A single dot is never hidden: an
     upload of ``./a.txt`` leaves it in the key."""
-    return not name.startswith(".") or name == "." or part.startswith(".")
+    return not is_hidden_name(name) or name == "." or part.startswith(name[0])
 
 
 def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
