@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from map_reduce.client.explain import Explanation
     from map_reduce.client.handle import JobHandle
     from map_reduce.client.history.records import JobRecord
-    from map_reduce.client.inputs.dataset import Dataset
+    from map_reduce.client.inputs.dataset import Dataset, StoredInput
     from map_reduce.client.job_control import JobControl
     from map_reduce.client.pipeline import runner
     from map_reduce.client.pipeline.collection import Pipeline
@@ -112,7 +112,7 @@ class ServerInterface:
             self._session.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
-        self._pipeline_inputs: weakref.WeakSet[Dataset] = weakref.WeakSet()
+        self._pipeline_inputs: weakref.WeakSet[StoredInput] = weakref.WeakSet()
         self._at_exit = partial(_at_exit, self._session, self._started, self._pipeline_inputs)
         atexit.register(self._at_exit)
         # Any thread can run the garbage collector, even one of the node's own, so the session is
@@ -480,6 +480,7 @@ class ServerInterface:
             keeper=self,
             store=self._store_pipeline_input,
             on_start=self._note_start,
+            release_at_end=self._release_at_end,
         )
 
     def _store_pipeline_input(self, data: Any, for_cache: bool) -> Dataset:
@@ -487,9 +488,12 @@ class ServerInterface:
 
         job = launch.dataset_job("input of a pipeline", DATASET_TTL_S, for_cache=for_cache)
         dataset = self._store_dataset(job, data)
-        with self._lock:
-            self._pipeline_inputs.add(dataset)
+        self._release_at_end(dataset)
         return dataset
+
+    def _release_at_end(self, data: StoredInput) -> None:
+        with self._lock:
+            self._pipeline_inputs.add(data)
 
     def _note_start(self, job: JobControl) -> None:
         with self._lock:
@@ -523,7 +527,9 @@ def _choose_submit(job: job_api.Job) -> launch.Submit:
     return submit_in_stages
 
 
-def _at_exit(session: Session, started: Iterable[JobControl], inputs: Iterable[Dataset]) -> None:
+def _at_exit(
+    session: Session, started: Iterable[JobControl], inputs: Iterable[StoredInput]
+) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
         interrupt = getattr(sys, "last_value", None)
@@ -535,7 +541,7 @@ def _at_exit(session: Session, started: Iterable[JobControl], inputs: Iterable[D
         _release_and_close(session, inputs)
 
 
-def _release_and_close(session: Session, inputs: Iterable[Dataset]) -> None:
+def _release_and_close(session: Session, inputs: Iterable[StoredInput]) -> None:
     """Close the session. The inputs that were stored for pipelines stay only if one still runs."""
     try:
         for dataset in list(inputs):

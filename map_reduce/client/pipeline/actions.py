@@ -20,7 +20,12 @@ from map_reduce.client.pipeline.arguments import (
 )
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
-from map_reduce.client.pipeline.planner import Planned, plan_pipeline, with_stored_groups
+from map_reduce.client.pipeline.planner import (
+    BEST_ITEMS_MAX,
+    Planned,
+    plan_pipeline,
+    with_stored_groups,
+)
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import BadKeyError
 from map_reduce.execution.pipeline import plan
@@ -38,9 +43,6 @@ Columns = str | int | Sequence[str | int]
 
 KeyOf = Callable[[U], Any] | Columns
 """A function that returns an item's key, or the columns that are its key."""
-
-BEST_ITEMS_MAX = 100_000
-"""For up to this many first items of a sort, each task only keeps its best ones."""
 
 
 class Actions(Generic[T_co]):
@@ -183,8 +185,12 @@ class Actions(Generic[T_co]):
 
         With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
         """
-        planned, options = self._plan("collect()", plan.StoreItems()), self._options
-        reuse = self._runner.forecast_reuse(planned, options) if options.cache else []
+        planned, options = self._plan("collect()", plan.StoreItems(), runs=False), self._options
+        reuse = []
+        if options.cache and _has_limit_or_persist(self._step):
+            reuse = ["only a run can tell what is reused, because of limit() or persist()"]
+        elif options.cache:
+            reuse = self._runner.forecast_reuse(planned, options)
         return explain.describe_plan(planned, reuse)
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
@@ -194,11 +200,29 @@ class Actions(Generic[T_co]):
         handle._is_as_job = True
         return handle
 
-    def _plan(self, action: str, output: plan.StageOutput) -> Planned:
+    def _plan(self, action: str, output: plan.StageOutput, *, runs: bool = True) -> Planned:
+        """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
-        last = self._with_places(self._step, shows_order=not isinstance(output, plan.CountItems))
+        last = self._with_earlier_runs(self._step, runs=runs)
+        last = self._with_places(last, shows_order=not isinstance(output, plan.CountItems))
         planned = plan_pipeline(last, step, output, is_cached=is_cached)
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
+
+    def _with_earlier_runs(self, last: steps.Step, *, runs: bool = True) -> steps.Step:
+        if not _has_limit_or_persist(last):
+            return last
+        from map_reduce.client.pipeline import earlier_runs
+
+        def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
+            before: Actions[Any] = Actions(self._runner, step.inputs[0], self._options)
+            if isinstance(step, steps.LimitStep):
+                return before.take(step.count) if runs else None
+            return step.persisted.run_once(before._start_to_keep) if runs else step.persisted.handle
+
+        return earlier_runs.with_earlier_runs(last, get_items)
+
+    def _start_to_keep(self) -> PipelineHandle[T_co]:
+        return self._runner.start_to_keep(self._plan("persist()", plan.StoreItems()), self._options)
 
     def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
         """Return a step with the same items, whose random choices are the same on any cluster."""
@@ -216,9 +240,10 @@ class Actions(Generic[T_co]):
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
-        last = self._with_places(as_rows(last, key, self._runner.open_source), shows_order=True)
         best: list[tuple[Any, Any]] = []
         with one_run():
+            last = self._with_earlier_runs(as_rows(last, key, self._runner.open_source))
+            last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
             handle = self._runner.start(planned, self._options)
         try:
@@ -230,3 +255,8 @@ class Actions(Generic[T_co]):
         except IncomparableError as error:
             handle.release()
             raise BadKeyError(f"the keys {error}\n  in {action.name} at {action.place}") from None
+
+
+def _has_limit_or_persist(last: steps.Step) -> bool:
+    kinds = steps.LimitStep, steps.PersistStep
+    return any(isinstance(step, kinds) for step in steps.in_running_order(last))

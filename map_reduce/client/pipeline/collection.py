@@ -272,6 +272,43 @@ class Pipeline(Actions[T_co]):
         """
         return self._then(steps.RebalanceStep, "rebalance()")
 
+    def limit(self, n: int) -> Pipeline[T_co]:
+        """Keep the first ``n`` items. The steps before it may never see the later ones.
+
+        >>> server.read([3, 1, 2]).sort().limit(2).map(str).collect()
+        ['1', '2']
+        """
+        count = check_count("limit", n)
+        return self._then(steps.LimitStep, name_call("limit", count), count)
+
+    def persist(self) -> Pipeline[T_co]:
+        """Run the steps so far only once, at the first action, and keep the items for later ones.
+
+        They stay in the cluster until :meth:`release`, or until the script ends.
+
+        >>> numbers = server.read(["3", "4"]).map(int).persist()
+        >>> numbers.count(), numbers.top(1)
+        (2, [4])
+        """
+        from map_reduce.client.pipeline.earlier_runs import Persisted
+
+        return self._then(steps.PersistStep, "persist()", Persisted())
+
+    def release(self) -> None:
+        """Delete the items that :meth:`persist` has kept. The next action makes them again.
+
+        >>> numbers = server.read(["3", "4"]).map(int).persist()
+        >>> numbers.collect()
+        [3, 4]
+        >>> numbers.release()
+        """
+        if not isinstance(self._step, steps.PersistStep):
+            raise ConfigError(
+                f"this pipeline ends with {self._step.name}, so it keeps no items; call release() "
+                "on the pipeline that persist() has returned"
+            )
+        self._step.persisted.release()
+
     @overload
     def group_by(self, key: Callable[[T_co], K]) -> Pipeline[tuple[K, list[T_co]]]: ...
 

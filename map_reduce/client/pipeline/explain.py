@@ -71,6 +71,7 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 
 def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
     own = (op for op in operations if not isinstance(op, _PREPARATIONS))
+    own = (op for op in own if getattr(op, "function", None) is not plan.drop_key)
     return [op for op in own if _name(op) != steps.HELPER]
 
 
@@ -101,6 +102,10 @@ def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
         return "put the items in a fixed order, for their random numbers"
     if isinstance(output, plan.StorePairs):
         return f"store with the keys of {_name(output)}"
+    if isinstance(output, plan.StoreBest):
+        return f"store the best {output.count:,} items of each task, for {_name(output)}"
+    if isinstance(output, plan.StoreItems) and output.limit is not None:
+        return f"store the first {output.limit:,} items of each task"
     if not isinstance(output, plan.Shuffle):
         return "return the items" if is_last else "store the items"
     text = f"shuffle for {_name(output)}"

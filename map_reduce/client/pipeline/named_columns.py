@@ -43,7 +43,9 @@ def as_rows(step: steps.Step, key: Any, open_source: OpenSource, depth: int = 0)
         )
         return step if sources == step.sources else replace(step, sources=sources)
     is_sample = isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.SampleItems)
-    if not (is_sample or isinstance(step, steps.ConcatStep | steps.RebalanceStep)):
+    if not (
+        is_sample or isinstance(step, steps.ConcatStep | steps.RebalanceStep | steps.LimitStep)
+    ):
         return step
     inputs = {each: as_rows(each, key, open_source, depth + 1) for each in {*step.inputs}}
     is_same = all(old is new for old, new in inputs.items())

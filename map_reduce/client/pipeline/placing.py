@@ -8,7 +8,8 @@ an item of                              has the place
 ======================================= =========================================================
 ``read``                                of its record; for the results of a job, of its key
 ``map``, ``filter``, ``sample``,        of the item that it was
-``sort``, ``distinct``, ``rebalance``
+``sort``, ``distinct``, ``rebalance``,
+``limit``
 ``flat_map``                            of that item, and its number among the results
 ``concat``                              that it had, with a mark if it is from the second input
 ``group_by``, ``count_by``,             of its key
@@ -108,7 +109,7 @@ class _Rewriter:
             return False
         if isinstance(step, steps.GroupStep | steps.ReduceStep):
             return self._seed is not None
-        if isinstance(step, steps.DistinctStep) or _batch_size(step):
+        if isinstance(step, steps.DistinctStep | steps.LimitStep) or _batch_size(step):
             return self._seed is not None or step in self._sampled
         return step in self._with_fixed_order
 
@@ -219,7 +220,7 @@ def _take_places(step: Any, seeder: Seeder | None, concats: int) -> Step:
         case steps.SampleStep() if seeder is not None and not step.has_seed:
             seed = int.from_bytes(digest_text(seeder.name_call("")), "big")
             return replace(step, operation=replace(step.operation, seed=seed))
-        case steps.SampleStep() | steps.RebalanceStep():
+        case steps.SampleStep() | steps.RebalanceStep() | steps.LimitStep():
             return step
         case steps.ItemStep():
             kind = _PLACED_OPERATIONS[type(step.operation)]

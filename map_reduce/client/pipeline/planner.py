@@ -11,6 +11,9 @@ add an operation to these feeds, which is how neighbouring steps are fused. A st
 
 A sort stores its items first, so that a sample of their keys costs no second call.
 
+For a limit, each task stores only its first items, and the next stage drops the surplus. If a sort
+comes directly before it, only the best items of each task are sorted.
+
 A join stores its smaller side first. Only then is the size known, so the plan has both ways to go
 on, and each feed says in which case it is needed::
 
@@ -46,7 +49,10 @@ FUSED_MAX = 100
 
 NAME_CHARACTERS_MAX = 80
 
-_STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
+BEST_ITEMS_MAX = 100_000
+"""Up to this many first items are held in memory, by a task of a sort or by the script."""
+
+STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
 """The steps whose first items do not depend on the rest of their input."""
 
 _Labelled = TypeVar("_Labelled", bound=ItemOperation | StageOutput)
@@ -110,10 +116,12 @@ class _Planner:
         self._labels = count(1)
         self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
         self._numbers: dict[steps.Step, int] = {}
+        self._steps_so_far = 0
         ordered = steps.in_running_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
-        self._is_preview = has_limit and all(isinstance(step, _STREAMING) for step in ordered)
+        self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
         takers = Counter(earlier for step in ordered for earlier in step.inputs)
+        self._limits = _find_limits(ordered, takers)
         flows: dict[steps.Step, _Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
@@ -145,10 +153,12 @@ class _Planner:
 
     def _plan_step(self, step: steps.Step, inputs: list[_Flow]) -> _Flow:
         if isinstance(step, steps.ReadStep):
+            self._steps_so_far += step.replaces
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
             return _Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
         if step.name != steps.HELPER:
-            self._numbers[step] = len(self._numbers) + 1
+            self._steps_so_far += 1
+            self._numbers[step] = self._steps_so_far
         flow = inputs[0]
         match step:
             case steps.ItemStep():
@@ -159,6 +169,9 @@ class _Planner:
                 return flow
             case steps.RebalanceStep():
                 return self._store(flow._replace(names=(*flow.names, step.name)))
+            case steps.LimitStep():
+                flow = self._cut(flow, step, plan.StoreItems(limit=step.count))
+                return self._add(flow, step, plan.KeepFirst(step.count))
             case steps.GroupStep():
                 flow = self._add(flow, step, plan.KeyItems(step.key, "group"))
                 return self._cut(flow, step, plan.CollectGroups())._replace(is_fresh_group=True)
@@ -171,8 +184,10 @@ class _Planner:
             case steps.DistinctStep():
                 flow = self._add(flow, step, plan.KeyItems(step.key, "distinct"))
                 return self._cut(flow, step, plan.FirstOfGroups())
+            case steps.SortStep() if step in self._limits:
+                return self._plan_sort_of_best(step, flow, self._limits[step])
             case steps.SortStep():
-                return self._plan_sort(step, flow)
+                return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
         return self._plan_join(step, *inputs)
 
@@ -210,8 +225,13 @@ class _Planner:
         self._stages[index] = replace(stage, name=_name(stage.name, step.name), output=output)
         return flow._replace(is_fresh_group=len(operations) < FUSED_MAX)
 
-    def _plan_sort(self, step: steps.SortStep, flow: _Flow) -> _Flow:
-        flow = self._add(flow, step, plan.KeyItems(step.key, "sort"))
+    def _plan_sort_of_best(self, step: steps.SortStep, flow: _Flow, count: int) -> _Flow:
+        flow = self._add(flow, step, plan.KeyItems(step.key, "top"))
+        flow = self._cut(flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}")
+        return self._add(self._plan_sort(step, flow, 0), step, plan.MapItems(plan.drop_key))
+
+    def _plan_sort(self, step: steps.SortStep, flow: _Flow, key: plan.ItemKey) -> _Flow:
+        flow = self._add(flow, step, plan.KeyItems(key, "sort"))
         flow = self._cut(flow, step, plan.StorePairs(), f"keys of {step.name}")
         sample = len(self._stages)
         flow = self._add(flow, step, plan.NumberTies(step.reverse))
@@ -295,6 +315,25 @@ def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
         return planned
     last = PlannedStage("results", (Feed(StageInput(len(stages))),), plan.StoreItems())
     return PipelinePlan((*stages, last)) if len(stages) < STAGES_MAX else planned
+
+
+def _find_limits(ordered: list[steps.Step], takers: Counter[steps.Step]) -> dict[steps.Step, int]:
+    """Return the steps of which only a few first items are needed, each with that number."""
+    limits: dict[steps.Step, int] = {}
+    for step in reversed(ordered):
+        if isinstance(step, steps.LimitStep):
+            count = step.count
+        elif step in limits and step.name == steps.HELPER and _is_map(step):
+            count = limits[step]
+        else:
+            continue
+        if 0 < count <= BEST_ITEMS_MAX and takers[step.inputs[0]] == 1:
+            limits[step.inputs[0]] = count
+    return limits
+
+
+def _is_map(step: steps.Step) -> bool:
+    return isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.MapItems)
 
 
 def _side_to_broadcast(step: steps.JoinStep) -> int | None:

@@ -81,16 +81,18 @@ def take_first(runner: PipelineRunner, planned: Planned, options: Options, count
 def _find_head(stages: tuple[PlannedStage, ...]) -> int | None:
     """Return how many stages have to run on all their input, before the others can run in rounds;
     None if rounds are impossible, or would save nothing."""
-    head = max((n for n, stage in enumerate(stages, 1) if not _streams(stage)), default=0)
+    whole = (n for n, stage in enumerate(stages, 1) if not _streams(stage, n == len(stages)))
+    head = max(whole, default=0)
     rest = stages[head:]
     reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
     saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
     return head if saves and not reads_inside else None
 
 
-def _streams(stage: PlannedStage) -> bool:
+def _streams(stage: PlannedStage, is_last: bool) -> bool:
     joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
-    return isinstance(stage.output, StoreItems) and not joins
+    output = stage.output
+    return isinstance(output, StoreItems) and not joins and (is_last or output.limit is None)
 
 
 class _Round(NamedTuple):

@@ -23,7 +23,7 @@ from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import FunctionError, shortened
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
-from map_reduce.job import Job, Options
+from map_reduce.job import TTL_S_MAX, Job, Options
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 
@@ -38,6 +38,7 @@ class PipelineRunner:
         keeper: is kept alive by every pipeline and handle, because it ends the node.
         store: stores data as a dataset; see :class:`PipelineSource`.
         on_start: called with the handle of each job.
+        release_at_end: releases data when the script ends.
     """
 
     def __init__(
@@ -48,12 +49,14 @@ class PipelineRunner:
         keeper: object,
         store: Callable[[Any, bool], Dataset],
         on_start: Callable[[JobControl], None],
+        release_at_end: Callable[[StoredInput], None],
     ) -> None:
         self.session = session
         self._show_progress = show_progress
         self._keeper = keeper
         self._store = store
         self._on_start = on_start
+        self._release_at_end = release_at_end
 
     def open_source(self, data: Any) -> PipelineSource:
         """Return the data as a source. A dataset that it makes is released with it."""
@@ -65,7 +68,7 @@ class PipelineRunner:
             return datasets[-1]
 
         source = PipelineSource(data, store_and_note)
-        weakref.finalize(source, _release_in_a_thread, datasets).atexit = False
+        weakref.finalize(source, release_in_a_thread, datasets).atexit = False
         return source
 
     def start(self, planned: Planned, options: Options, name: str = "") -> PipelineHandle[Any]:
@@ -83,6 +86,13 @@ class PipelineRunner:
             source_names = [source.name for source in sources]
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
             return self.submit(plan, inputs, options, name, stored, source_names)
+
+    def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
+        """Submit a plan whose items only this script uses, and that stay until it ends."""
+        handle = self.start(planned, replace(options, result_ttl_s=TTL_S_MAX))
+        handle._outlives = False
+        self._release_at_end(handle)
+        return handle
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
@@ -193,7 +203,7 @@ def _name_unpicklable_step(plan: PipelinePlan) -> None:
                 raise FunctionError(text) from error.__cause__
 
 
-def _release_in_a_thread(datasets: list[Dataset]) -> None:
+def release_in_a_thread(inputs: Sequence[StoredInput]) -> None:
     """Any thread can run the garbage collector, even one of the node's own."""
-    for dataset in datasets:
-        threading.Thread(target=dataset.release, name="map-reduce-release").start()
+    for data in inputs:
+        threading.Thread(target=data.release, name="map-reduce-release").start()

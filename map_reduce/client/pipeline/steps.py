@@ -6,11 +6,14 @@ take the items of the same one, the pipeline branches there.
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline.earlier_runs import Persisted
 
 HELPER = "seeding"
 """The name of the steps that ``placing.py`` adds. They have no numbers."""
@@ -40,7 +43,10 @@ class Step(msgspec.Struct, frozen=True, eq=False):
 
 
 class ReadStep(Step, frozen=True, eq=False):
+    """``replaces``: how many steps have run earlier to make its items; they keep their numbers."""
+
     sources: tuple[SourceFacts, ...]
+    replaces: int = 0
 
 
 class ItemStep(Step, frozen=True, eq=False):
@@ -61,6 +67,16 @@ class ConcatStep(Step, frozen=True, eq=False):
 
 class RebalanceStep(Step, frozen=True, eq=False):
     """Stores its items, so that the next steps are divided into tasks anew."""
+
+
+class LimitStep(Step, frozen=True, eq=False):
+    count: int
+
+
+class PersistStep(Step, frozen=True, eq=False):
+    """The planner never gets it: see ``earlier_runs.py``."""
+
+    persisted: Persisted
 
 
 class GroupStep(Step, frozen=True, eq=False):

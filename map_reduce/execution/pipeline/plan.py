@@ -96,6 +96,17 @@ class SampleItems(ItemOperation, frozen=True):
     depth: int = 0
 
 
+class KeepFirst(ItemOperation, frozen=True):
+    """Keeps the first ``count`` items of the stage that its feed reads."""
+
+    count: int
+
+
+def drop_key(pair: tuple[Any, Any]) -> Any:
+    """Returns the item of a pair that :class:`StoreBest` has stored."""
+    return pair[1]
+
+
 class PlaceRecords(ItemOperation, frozen=True):
     """Gives each record of a source its place (``placing.py``)."""
 

@@ -201,6 +201,8 @@ class _StageProgram:
                 return _FUSION_OF_METHODS[operation.method], self._managed
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)
+            case plan.KeepFirst(count=count):
+                return fusion.select, lambda _: task.locate()[2] < count
             case plan.PlaceRecords() | plan.NumberBatches():
                 from map_reduce.execution.pipeline import placed_items
 

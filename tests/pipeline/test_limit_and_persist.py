@@ -1,0 +1,124 @@
+"""``limit`` gives the first items and does little more work than they need. ``persist`` runs its
+steps once."""
+
+import gc
+import itertools
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from map_reduce import Options, PipelineHandle
+from map_reduce.client.pipeline import earlier_runs
+from map_reduce.errors import ConfigError
+from map_reduce.job import TTL_S_MAX
+from map_reduce.testing import ChaosCluster
+
+
+@pytest.fixture(params=["taken", "planned"])
+def either_way(request, monkeypatch):
+    if request.param == "planned":
+        monkeypatch.setattr(earlier_runs, "BEST_ITEMS_MAX", 0)
+
+
+@pytest.mark.parametrize("count", [0, 1, 7000, 50_000])
+def test_limit_gives_the_first_items(read, either_way, count):
+    odd = read(range(30_000)).filter(lambda n: n % 2).limit(count)
+    assert odd.map(str).collect() == [*map(str, range(1, 30_000, 2))][:count]
+
+
+def test_calls_after_a_limit(read, either_way, calls):
+    paid = read(range(20_000)).limit(9).map(calls.noting("paid"), concurrency=4)
+    assert paid.collect() == [*range(9)]
+    assert calls.count("paid") == 9
+    assert paid.filter(lambda n: n > 7).take(3) == [8]
+
+
+def test_limit_reads_and_calls_only_the_beginning(read, calls):
+    endless = read(itertools.count()).map(calls.noting("paid"), concurrency=4)
+    assert endless.limit(5).count() == 5
+    assert calls.count("paid") == 5
+
+
+def test_a_branch_before_a_limit_is_called_once(read, calls):
+    numbers = read(range(6)).map(calls.noting("map"))
+    assert numbers.limit(2).concat(numbers).collect() == [0, 1, *range(6)]
+    assert calls.count("map") == 6
+
+
+def test_paths_stay_items_and_lines_become_rows(read, tmp_path):
+    assert read(["a"]).map(Path).limit(1).collect() == [Path("a")]
+    (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\nOslo,3\n")
+    assert read(path).limit(2).count_by("city").collect() == [("Rome", 2)]
+
+
+@pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
+def test_tasks_keep_only_their_best_for_a_limit_after_a_sort(read, options):
+    ranked = read(range(9000), options=options).sort(lambda n: n % 10, reverse=True)
+    for count in (2, 4):
+        handle = ranked.limit(count).start()
+        assert handle.result() == [9, 19, 29, 39][:count]
+        assert max(stage.items for stage in handle._monitor.status().progress.stages) < 900
+
+
+def test_a_seed_fixes_which_groups_are_first(read):
+    counts = read(range(300), options=Options(seed=1)).count_by(lambda n: n % 50)
+    assert counts.limit(5).sort().collect() == sorted(counts.collect()[:5])
+    draws = counts.limit(5).map(lambda _: random.random())
+    assert draws.collect() == draws.collect()
+
+
+def test_errors_have_the_number_that_the_step_has_in_the_pipeline(read):
+    with pytest.raises(ValueError, match=r"step 5, map\(int\) at test_limit_and_persist"):
+        read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()
+
+
+def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
+    kept = read(range(4)).map(calls.noting("map")).persist()
+    assert "map(noted)" in kept.explain()
+    assert calls.count("map") == 0
+    with ThreadPoolExecutor() as pool:
+        assert [*pool.map(lambda _: kept.concat(kept).count(), range(3))] == [8] * 3
+    assert (kept.take(2), kept.top(1), [*kept]) == ([0, 1], [3], [0, 1, 2, 3])
+    assert "".join(Path(p).read_text() for p in kept.save(tmp_path / "out")) == "0\n1\n2\n3\n"
+    assert "read the items of persist()" in kept.explain()
+    assert calls.count("map") == 4
+    kept.release()
+    kept.release()
+    assert kept.collect() == [0, 1, 2, 3]
+    assert calls.count("map") == 8
+
+
+def test_persist_runs_again_after_a_failure(read, tmp_path):
+    kept = read([1]).map(lambda _: (tmp_path / "late").read_text()).persist()
+    with pytest.raises(FileNotFoundError):
+        kept.collect()
+    (tmp_path / "late").write_text("here")
+    assert kept.collect() == ["here"]
+
+
+def test_only_a_persisted_pipeline_can_be_released(read):
+    with pytest.raises(ConfigError, match=r"the pipeline that persist\(\) has returned"):
+        read([1]).persist().map(str).release()
+
+
+def test_items_that_no_pipeline_can_use_are_released(read, monkeypatch):
+    kept, released = read([1]).persist(), threading.Event()
+    kept.count()
+    handle = kept._step.persisted.handle
+    monkeypatch.setattr(handle, "release", lambda: (PipelineHandle.release(handle), released.set()))
+    del kept
+    gc.collect()
+    assert released.wait(30)
+
+
+def test_on_a_ring_the_items_stay_as_long_as_the_script():
+    with ChaosCluster(2) as cluster, cluster.server() as server:
+        kept = server.read(range(5), options=Options(result_ttl_s=1)).persist()
+        assert kept.sort(reverse=True).limit(2).collect() == [4, 3]
+        handle = kept._step.persisted.handle
+        assert handle._job.options.result_ttl_s == TTL_S_MAX
+        assert not handle._monitor.is_released
+    assert handle._monitor.is_released
