@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence, Sized
 from datetime import date
+from decimal import Decimal
 from itertools import repeat
 from typing import Any
 
@@ -91,7 +92,7 @@ class DataFrameRows(Sequence[Any]):
         from map_reduce.readers.tables.arrow_values import simplify
 
         _check_columns(frame)
-        if _is_pandas(frame):
+        if is_pandas(frame):
             named = _with_index(frame)
             columns = [_pandas_column(pa, frame, name, column) for name, column in named.items()]
             fields = [pa.field("", c.type) if hasattr(c, "type") else None for c in columns]
@@ -134,6 +135,18 @@ class DataFrameRows(Sequence[Any]):
         numbers = range(self._numbers.start, self._numbers.stop + len(more))
         return DataFrameRows(self._names, self._fields, self._columns, numbers)
 
+    def list_columns(self) -> list[tuple[Any, Any, Any]]:
+        """Return the name, the field and the array of each column; for objects, None and a list."""
+        rows = slice(self._numbers.start, self._numbers.start + len(self))
+        return [
+            (
+                name,
+                field,
+                column[rows] if field is not None else [*map(_python_value, column[rows])],
+            )
+            for name, field, column in zip(self._names, self._fields, self._columns, strict=True)
+        ]
+
     def sample(self, every: int = 1) -> list[tuple[int, Any]]:
         """Return rows at this distance with their numbers in the frame, without bad records."""
         parts = [self] if every == 1 else [self[at : at + 1] for at in range(0, len(self), every)]
@@ -157,12 +170,11 @@ class DataFrameRows(Sequence[Any]):
         from map_reduce.readers.tables.arrow_values import column_values
 
         problems: dict[int, str] = {}
-        rows = slice(self._numbers.start, self._numbers.start + len(self))
         columns = [
-            [*map(_python_value, column[rows])]
+            cells
             if field is None
-            else column_values(name, field, column[rows], problems, to_pickle=to_pickle)
-            for name, field, column in zip(self._names, self._fields, self._columns, strict=True)
+            else column_values(name, field, cells, problems, to_pickle=to_pickle)
+            for name, field, cells in self.list_columns()
         ]
         return columns, problems
 
@@ -209,12 +221,12 @@ def _library(frame: object) -> str:
 
 def _rows_advice(frame: object) -> str:
     """Say how the frame's own library makes rows."""
-    if _is_pandas(frame):
+    if is_pandas(frame):
         return 'frame.to_dict("records")'
     return "frame.to_dicts()" if _library(frame) == "polars" else "a list of its rows"
 
 
-def _is_pandas(frame: object) -> bool:
+def is_pandas(frame: object) -> bool:
     """Whether this is a frame of pandas, or of a subclass."""
     return any(kind.__module__.partition(".")[0] == "pandas" for kind in type(frame).__mro__)
 
@@ -264,8 +276,10 @@ def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
 def _python_value(cell: Any) -> Any:
     """Return an object of a pandas column in Python's own types, as far as that is exact."""
     kind = type(cell)
-    if kind in (str, int, bool, bytes, date):
+    if kind in (date, str, int, bool, bytes) or cell is None:
         return cell
+    if kind is Decimal:
+        return None if cell.is_nan() else cell
     if kind in (list, tuple):
         return kind(map(_python_value, cell))
     if kind is dict:

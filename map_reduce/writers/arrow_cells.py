@@ -13,7 +13,7 @@ _INT64 = range(-(1 << 63), 1 << 63)
 
 def to_arrow_cell(value: Any, tuples_as_structs: bool) -> Any:
     """Return a value with None for what pandas marks as missing, Decimals for ints of more than 64
-    bits, and dicts for dataclasses and named tuples.
+    bits, dicts for dataclasses and named tuples, and lists for arrays of several dimensions.
 
     Args:
         tuples_as_structs: make dicts of other tuples too, whose elements can then differ in type.
@@ -24,6 +24,12 @@ def to_arrow_cell(value: Any, tuples_as_structs: bool) -> Any:
         return value if value in _INT64 else Decimal(value)
     if type(value).__name__ in ("NAType", "NaTType"):
         return None
+    if type(value).__name__ in ("ndarray", "matrix") and type(value).__module__ == "numpy":
+        array = value.__array__()  # the rows of a matrix would be matrices
+        if not array.ndim:
+            return to_arrow_cell(array[()], tuples_as_structs)
+        if array.ndim > 1 or array.dtype == object:
+            return [to_arrow_cell(part, tuples_as_structs) for part in array]
     fields = fields_of(value)
     if fields is None and tuples_as_structs and isinstance(value, tuple):
         fields = {f"field_{at}": item for at, item in enumerate(value)}

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, datetime, timedelta
+from itertools import groupby
 from typing import Any
 
 from map_reduce.errors import OutputError
+from map_reduce.writers.arrow_rows import ArrowRows, add_to_union, with_all_columns
 from map_reduce.writers.arrow_table import table_of_columns
 from map_reduce.writers.columns import (
     PIPELINE,
@@ -95,7 +97,7 @@ def _copy_cell(cell: Any) -> Any:
 
 
 def items_to_table(items: Iterable[Any], names: Sequence[str] | None = None) -> Any:
-    """Return a :class:`pyarrow.Table` with a row for each item.
+    """Return a :class:`pyarrow.Table` with a row for each item, and those of ``ArrowRows``.
 
     Args:
         names: new names for all columns. Without items, the table has these columns, or none.
@@ -105,8 +107,27 @@ def items_to_table(items: Iterable[Any], names: Sequence[str] | None = None) -> 
         OutputError: the values of a column have no common type; the message shows the row.
     """
     union = ColumnUnion()
-    rows = [union.add(_copy_row(item)) for item in items]
-    return rows_to_table(rows, union, names)
+    added: list[Any] = [
+        add_to_union(union, item) if type(item) is ArrowRows else union.add(_copy_row(item))
+        for item in items
+    ]
+    if ArrowRows not in map(type, added):
+        return rows_to_table(added, union, names)
+    from map_reduce.writers.parquet import concat_tables  # late: only frames need it
+
+    table = concat_tables([*to_tables(added, union)])
+    if names is None:
+        return table
+    return table.rename_columns(rows_to_table([], union, names).column_names)  # checks the names
+
+
+def to_tables(added: Iterable[Any], union: ColumnUnion) -> Iterator[Any]:
+    """Yield tables with all columns of ``union``, and the rows that were added to it, in order."""
+    for kind, run in groupby(added, type):
+        if kind is ArrowRows:
+            yield from (with_all_columns(rows.table, union) for rows in run)
+        else:
+            yield rows_to_table([*run], union)
 
 
 def rows_to_table(

@@ -11,18 +11,23 @@ from pyarrow import types
 _WHOLE_FLOATS = 1 << 53
 
 
-def to_pandas(table: Any) -> Any:
-    """Return a table as a data frame, with pyarrow's usual types wherever these are exact."""
+def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
+    """Return a table as a data frame, with pyarrow's usual types wherever these are exact.
+
+    Args:
+        keeps_ints: ints beside missing values do not become floats, even if these would be equal.
+    """
     import pandas
 
     exact_columns = {}
     for at, (name, column) in enumerate(zip(table.column_names, table.columns, strict=True)):
-        if all(map(_is_exact_in_pandas, column.chunks)):
+        if all(_is_exact_in_pandas(chunk, keeps_ints) for chunk in column.chunks):
             continue
-        dtype = object
         if types.is_integer(column.type):
             dtype = pandas.UInt64Dtype() if types.is_uint64(column.type) else pandas.Int64Dtype()
-        exact_columns[name] = pandas.Series(column.to_pylist(), dtype=dtype)
+            exact_columns[name] = pandas.Series(dtype.__from_arrow__(column))
+        else:
+            exact_columns[name] = pandas.Series(column.to_pylist(), dtype=object)
         table = table.set_column(at, name, pa.nulls(table.num_rows))
     frame = table.to_pandas()
     for name, series in exact_columns.items():
@@ -30,13 +35,13 @@ def to_pandas(table: Any) -> Any:
     return frame
 
 
-def _is_exact_in_pandas(array: Any) -> bool:
+def _is_exact_in_pandas(array: Any, keeps_ints: bool) -> bool:
     is_nested = types.is_nested(array.type)
     for leaf in _leaves(array):
         kind = leaf.type
         if isinstance(kind, pa.BaseExtensionType):  # a UUID would be bytes
             return False
-        if types.is_integer(kind) and leaf.null_count and not _fits_floats(leaf):
+        if types.is_integer(kind) and leaf.null_count and (keeps_ints or not _fits_floats(leaf)):
             return False
         is_time = types.is_timestamp(kind) or types.is_duration(kind)
         if is_nested and is_time and (kind.unit == "ns" or getattr(kind, "tz", None)):
@@ -49,7 +54,7 @@ def _leaves(array: Any) -> Iterator[Any]:
     if types.is_struct(array.type):
         for child in array.flatten():
             yield from _leaves(child)
-    elif types.is_list(array.type):
+    elif types.is_list(array.type) or types.is_large_list(array.type):
         yield from _leaves(array.flatten())
     else:
         yield array

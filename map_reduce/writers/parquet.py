@@ -83,6 +83,15 @@ def align_schemas(
             temporary.unlink(missing_ok=True)
 
 
+def concat_tables(tables: Sequence[Any]) -> Any:
+    """Join tables with the same names. Raises OutputError if a column has no common type."""
+    schemas = {table.schema for table in tables}
+    if len(schemas) > 1:
+        schema = _unify_schemas(schemas)
+        tables = [_cast_table(table, schema) for table in tables]
+    return require_pyarrow().concat_tables(tables)
+
+
 def _groups(file: Any) -> Iterable[Any]:
     return map(file.read_row_group, range(file.num_row_groups))
 

@@ -126,14 +126,14 @@ class Actions(Generic[T_co]):
         from map_reduce.writers import arrow_table
 
         arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
-        return self._run("to_arrow()", plan.StoreItems()).to_arrow(names)
+        return self._run_for_table("to_arrow()").to_arrow(names)
 
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
         from map_reduce.writers import arrow_table
 
         arrow_table.require_pyarrow()
-        return self._run("to_pandas()", plan.StoreItems()).to_pandas(names)
+        return self._run_for_table("to_pandas()").to_pandas(names)
 
     def save(
         self,
@@ -200,12 +200,18 @@ class Actions(Generic[T_co]):
         handle._is_as_job = True
         return handle
 
-    def _plan(self, action: str, output: plan.StageOutput, *, runs: bool = True) -> Planned:
+    def _plan(
+        self,
+        action: str,
+        output: plan.StageOutput,
+        *operations: plan.ItemOperation,
+        runs: bool = True,
+    ) -> Planned:
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
         last = self._with_earlier_runs(self._step, runs=runs)
         last = self._with_places(last, shows_order=not isinstance(output, plan.CountItems))
-        planned = plan_pipeline(last, step, output, is_cached=is_cached)
+        planned = plan_pipeline(last, step, output, *operations, is_cached=is_cached)
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
 
     def _with_earlier_runs(self, last: steps.Step, *, runs: bool = True) -> steps.Step:
@@ -234,6 +240,14 @@ class Actions(Generic[T_co]):
     def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
         with one_run():
             return self._runner.start(self._plan(action, output), self._options, name)
+
+    def _run_for_table(self, action: str) -> PipelineHandle[Any]:
+        """Run the pipeline. The rows of a last step on frames stay in Arrow's form."""
+        has_frames = isinstance(getattr(self._step, "operation", None), plan.MapFrames)
+        operations = [plan.KeepFrames()] if has_frames else []
+        with one_run():
+            planned = self._plan(action, plan.StoreItems(), *operations)
+            return self._runner.start(planned, self._options)
 
     def _best(
         self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool

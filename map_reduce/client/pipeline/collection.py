@@ -28,6 +28,7 @@ from map_reduce.client.pipeline.arguments import (
     merge_options,
     name_call,
 )
+from map_reduce.client.pipeline.frames import on_frames
 from map_reduce.client.pipeline.named_columns import with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown
@@ -49,6 +50,10 @@ Figure = Reduce | tuple[Column[U], Reduce]
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
+
+
+LIST_ITEMS, FRAME_ROWS = 1000, 10_000
+"""The default sizes of batches. Making a frame takes up to a millisecond, however small it is."""
 
 
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
@@ -177,6 +182,7 @@ class Pipeline(Actions[T_co]):
     ) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
+        The rows of a frame become the items, as in :meth:`map_batches`.
         A text or a dict is an error, because its characters or keys are rarely what is meant.
         A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other arguments,
         see :meth:`map`.
@@ -191,58 +197,71 @@ class Pipeline(Actions[T_co]):
             return self._apply(name, plan.ApplyReadyMade(function))
         return self._apply(name, plan.FlatMapItems(function))
 
+    @overload
     def map_batches(
         self,
         function: Callable[[list[T_co]], Iterable[U] | AsyncItems[U]],
-        size: int = 1000,
+        size: int | None = None,
         *,
+        format: None = None,
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
-    ) -> Pipeline[U]:
-        """Replace each list of ``size`` items by the items that ``function(list)`` returns.
+    ) -> Pipeline[U]: ...
+
+    @overload
+    def map_batches(
+        self,
+        function: Callable[[Any], Any],
+        size: int | None = None,
+        *,
+        format: plan.FrameFormat,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]: ...
+
+    def map_batches(
+        self,
+        function: Callable[[Any], Any],
+        size: int | None = None,
+        *,
+        format: plan.FrameFormat | None = None,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]:
+        """Replace each batch of items by the items that ``function(batch)`` returns. If it returns
+        a frame of pandas, Polars or Arrow, the rows become the items.
+
+        >>> server.read([3, 1, 2]).map_batches(lambda batch: [n * 2 for n in batch]).collect()
+        [6, 2, 4]
+        >>> rows = server.read([{"price": 2, "count": 3}])
+        >>> rows.map_batches(lambda table: table.select(["price"]), format="arrow").collect()
+        [{'price': 2}]
 
         The last batch of each task can be shorter. A task that leaves a bad record out maps its
         records in batches of one, to find it.
 
         With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
         that fails, the whole batch is one bad record.
+
+        Args:
+            size: the items of a batch; by default 1,000 for a list, and 10,000 for a frame.
+            format: "pandas", "polars" or "arrow": the function gets a ``DataFrame`` or a
+                :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
         """
         name = name_call("map_batches", function)
         policy = choose_step_policy("map_batches", function, concurrency, rate, retry)
+        if size is None:
+            size = LIST_ITEMS if format is None else FRAME_ROWS
         size = check_count("the size of map_batches", size, 1)
+        if format is not None:
+            function = on_frames(function, format)
         if policy is not None:
             return self._apply(name, plan.CallItems(function, policy, "flat_map", size))
-        return self._apply(name, plan.MapBatches(function, size))
-
-    def select(self, /, *names: str, **columns: Column[T_co]) -> Pipeline[dict[str, Any]]:
-        """Replace each row by a new dict with only these columns.
-
-        >>> sales = server.read([{"id": 1, "city": "Rome", "cents": 250}])
-        >>> sales.select("id", place="city", amount=lambda sale: sale["cents"] / 100).collect()
-        [{'id': 1, 'place': 'Rome', 'amount': 2.5}]
-
-        Args:
-            names: the columns that keep their names.
-            columns: for each new column, a function of the row, or the column that it renames.
-        """
-        from map_reduce.client.pipeline import row_steps
-
-        return self._derive(row_steps.select, names, columns)
-
-    def assign(self, /, **columns: Callable[[Any], Any] | str) -> Pipeline[dict[str, Any]]:
-        """Replace each row by a new dict with all its columns and these.
-
-        >>> server.read([{"cents": 250}]).assign(amount=lambda sale: sale["cents"] / 100).collect()
-        [{'cents': 250, 'amount': 2.5}]
-
-        Args:
-            columns: for each column, a function of the row, or the column that it copies. It sees
-                the columns that are assigned before it, and replaces a column of the same name.
-        """
-        from map_reduce.client.pipeline import row_steps
-
-        return self._derive(row_steps.assign, columns)
+        kind = plan.MapBatches if format is None else plan.MapFrames
+        return self._apply(name, kind(function, size))
 
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.

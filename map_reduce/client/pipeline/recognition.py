@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.inputs.recognition import recognise_inputs
+from map_reduce.client.pipeline.frames import with_batch_sources
 from map_reduce.client.pipeline.steps import HELPER
 from map_reduce.execution.pipeline.plan import (
     ApplyReadyMade,
@@ -54,4 +55,4 @@ def recognise_plan(
                 feed, inputs[number] = recognise_feed(session, feed, inputs[number])
             feeds.append(feed)
         stages.append(replace(stage, feeds=tuple(feeds)))
-    return replace(plan, stages=tuple(stages)), inputs
+    return with_batch_sources(replace(plan, stages=tuple(stages)), inputs)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,17 @@ def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
         return item_encoder(output.format)
     encode = result_encoder(output.format)
     return lambda pair: (pair[0], encode(*pair))
+
+
+def takes_frames(output: plan.WriteFiles) -> bool:
+    """Whether the writer of this output takes the rows of a frame in Arrow's form."""
+    return type(output) is plan.WriteFiles and look_up_format(output.format).kind == "parquet"
+
+
+def pairs_of_frame(rows: Any) -> Iterator[tuple[None, Any]]:
+    """Return the pairs for some ``ArrowRows``. The first has all rows, and the others are empty:
+    the task counts its items, and bounds its memory, by the number of pairs."""
+    return chain([(None, rows)], repeat((None, None), len(rows) - 1))
 
 
 def open_file_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
@@ -128,21 +139,30 @@ class _CsvWriter(TextWriter):
 
 
 class _ParquetWriter(TableWriter):
-    """Its values are rows of a table."""
+    """Its values are rows of a table, or those of :func:`pairs_of_frame`."""
 
     def __init__(self, path: Path, format: str, *, digests: bool) -> None:
         super().__init__(path, format, digests=digests)
         self._union = ColumnUnion()
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        return super()._encode(keys, [*map(self._union.add, values)])
+        from map_reduce.writers.arrow_rows import add_to_union  # late: few jobs need it
+
+        return super()._encode(
+            [], [add_to_union(self._union, rows) for rows in filter(None, values)]
+        )
 
     def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
-        from map_reduce.writers.items import rows_to_table
+        from map_reduce.writers.items import rows_to_table, to_tables
         from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
-        union = self._union if self.records else ColumnUnion([EMPTY_COLUMN])  # readers need one
-        write_parquet(path, lambda: (rows_to_table(rows, union) for _, rows in batches()))
+        def tables() -> Iterator[Any]:
+            if not self.records:
+                yield rows_to_table([], ColumnUnion([EMPTY_COLUMN]))  # readers need a column
+            for _, rows in batches():
+                yield from to_tables(rows, self._union)
+
+        write_parquet(path, tables)
 
     def finish(self) -> OutputPart:
         part = super().finish()

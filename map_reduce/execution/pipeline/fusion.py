@@ -33,11 +33,13 @@ class ItemChain(NamedTuple):
 
     Attributes:
         end: returns the pairs of the items that are still held, after the last one.
+        frame: takes the rows of a frame as ``ArrowRows``; None if they have to become dicts.
     """
 
     one: Callable[[Any], ItemPairs]
     many: Callable[[list[Any]], ItemPairs]
     end: Callable[[], ItemPairs] = no_final_pairs
+    frame: Callable[[Any], ItemPairs] | None = None
 
 
 AS_PAIRS = ItemChain(lambda pair: [pair], lambda pairs: pairs)
@@ -45,7 +47,11 @@ AS_PAIRS = ItemChain(lambda pair: [pair], lambda pairs: pairs)
 
 AS_VALUES = ItemChain(lambda item: [(None, item)], lambda items: list(zip(repeat(None), items)))
 
-AS_MARKS = ItemChain(lambda item: [(None, None)], lambda items: [(None, None)] * len(items))
+AS_MARKS = ItemChain(
+    lambda item: [(None, None)],
+    lambda items: [(None, None)] * len(items),
+    frame=lambda rows: repeat((None, None), len(rows)),
+)
 """The end of a stage that only counts its items, so that they need not pickle."""
 
 AS_KEYS = ItemChain(lambda key: [(key, 1)], lambda keys: zip(keys, repeat(1)))
@@ -109,7 +115,7 @@ def _last_taken(items: list[Any], remaining: Iterator[Any]) -> Any:
 
 def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by all the items that the function returns."""
-    rest_one, rest_many = rest.one, rest.many
+    rest_one, rest_many, rest_frame = rest.one, rest.many, rest.frame
 
     def one(item: Any) -> ItemPairs:
         try:
@@ -118,9 +124,31 @@ def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemCha
             raise StepFailure(label, item, error) from error
         if type(results) is list and (count := len(results)) <= ITEMS_AT_A_TIME:
             return rest_one(results[0]) if count == 1 else rest_many(results)
+        if rest_frame is not None and (rows := _keep_in_arrow(results, label, item)) is not None:
+            return rest_frame(rows) if rows else []
         return chain.from_iterable(map(rest_many, _in_lists(results, label, item)))
 
     return ItemChain(one, lambda items: chain.from_iterable(map(one, items)), rest.end)
+
+
+def _is_frame(results: Any) -> bool:
+    if not hasattr(results, "__arrow_c_stream__"):
+        return False
+    from map_reduce.readers.frames import is_frame  # late: few pipelines have frames
+
+    return is_frame(results)
+
+
+def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
+    """Return the results of a function as ``ArrowRows``; None unless they are a frame that fits."""
+    try:
+        if not _is_frame(results):
+            return None
+        from map_reduce.execution.pipeline.returned_frames import keep_in_arrow
+
+        return keep_in_arrow(results)
+    except BaseException as error:
+        raise StepFailure(label, item, error) from error
 
 
 def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
@@ -157,12 +185,19 @@ def _count_finished(items: list[Any]) -> int:
 
 def iterate_results(results: Any) -> Iterator[Any]:
     """Return an iterator over a function's results. Raises TypeError if they are a single item."""
-    is_table = hasattr(results, "columns")
+    if _is_frame(results):
+        from map_reduce.readers.frames import DataFrameRows
+
+        return iter(DataFrameRows.of(results))
+    is_table = hasattr(type(results), "columns") or hasattr(results, "columns")
     if isinstance(results, str | bytes | bytearray | Mapping) or is_table:
         parts = "columns" if is_table else "keys" if isinstance(results, Mapping) else "characters"
+        advice = "a list of items; for a single one, [item]"
+        if is_table:
+            advice = "a list of items, or a frame of pandas, Polars or Arrow that is not lazy"
         raise TypeError(
             f"the function returned {shown(results)}, a {type(results).__name__}, and its {parts} "
-            "would become the items. Return a list of items; for a single one, [item]"
+            f"would become the items. Return {advice}"
         )
     if not (hasattr(results, "__iter__") or hasattr(results, "__getitem__")):
         raise TypeError(
@@ -174,7 +209,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
 
 def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each ``size`` items by the items that the function returns for their list."""
-    run = partial(_without_origin, expand(function, label, rest).one)
+    run = make_batch_runner(function, label, rest)
     held: list[Any] = []
 
     def many(items: list[Any]) -> ItemPairs:
@@ -192,6 +227,13 @@ def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemCh
         yield from rest.end()
 
     return ItemChain(lambda item: many([item]), many, end)
+
+
+def make_batch_runner(
+    function: ItemFunction, label: StepLabel, rest: ItemChain
+) -> Callable[[list[Any]], ItemPairs]:
+    """Return the function that gives the pairs of one batch."""
+    return partial(_without_origin, expand(function, label, rest).one)
 
 
 def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:

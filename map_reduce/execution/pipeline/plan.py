@@ -29,6 +29,8 @@ ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
 
 JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
 
+FrameFormat = Literal["pandas", "arrow", "polars"]
+
 UNLABELLED = StepLabel(-1, "")
 
 
@@ -67,6 +69,20 @@ class ApplyReadyMade(ItemOperation, frozen=True):
 class MapBatches(ItemOperation, frozen=True):
     function: Callable[[list[Any]], Any]
     size: int
+
+
+class MapFrames(MapBatches, frozen=True):
+    """Its function is an :class:`OnFrames`, so rows can reach it in Arrow's form.
+
+    Attributes:
+        reads_batches: whether its items are record batches of a table, whose rows are meant.
+    """
+
+    reads_batches: bool = False
+
+
+class KeepFrames(ItemOperation, frozen=True):
+    """Makes one item of the rows of each frame, for a table."""
 
 
 def keep_batch(batch: list[Any]) -> list[list[Any]]:
@@ -160,6 +176,18 @@ PlacedOperation = MapPlaced | FilterPlaced | FlatMapPlaced | ApplyToPlaced | Cal
 
 class PlanFunction(msgspec.Struct, frozen=True):
     """A function that the library adds to a plan. The cache takes its fields as the plan's own."""
+
+
+class OnFrames(PlanFunction, frozen=True):
+    """Gives each batch to a function as a frame."""
+
+    function: Callable[[Any], Any]
+    format: FrameFormat
+
+    def __call__(self, batch: list[Any]) -> Any:
+        from map_reduce.execution.pipeline.frames import call_with_frame
+
+        return call_with_frame(self.function, self.format, batch)
 
 
 class KeyItems(ItemOperation, frozen=True):
@@ -305,7 +333,9 @@ class PlannedStage(msgspec.Struct, frozen=True):
 
     @property
     def batch_size(self) -> int:
-        """The size of the stage's largest batches; 1 if it has none."""
+        """The size of the stage's largest batches; 1 if it has none, or its records are batches."""
+        if any(isinstance(op, MapFrames) and op.reads_batches for op in self.operations):
+            return 1
         return max((op.size for op in self.operations if isinstance(op, MapBatches)), default=1)
 
     @property

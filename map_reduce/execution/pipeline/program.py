@@ -175,7 +175,9 @@ class _StageProgram:
                 cannot_fail = operation.function is plan.keep_batch
                 size = operation.size if has_batches or cannot_fail else 1
                 function = _traced(operation.function, label, task)
-                chain = fusion.in_batches(function, size, label, chain)
+                chain = _choose_batching(operation)(function, size, label, chain)
+            elif isinstance(operation, plan.KeepFrames):
+                chain = chain._replace(frame=chain.one)
             else:
                 put_before, function = self._item_function(operation, task)
                 if isinstance(operation, plan.PlacedOperation):
@@ -235,6 +237,14 @@ class _StageProgram:
         return value
 
 
+def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
+    if not isinstance(operation, plan.MapFrames):
+        return fusion.in_batches
+    from map_reduce.execution.pipeline import frames
+
+    return partial(frames.in_frames, reads_batches=operation.reads_batches)
+
+
 def _find_ready_made(
     operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
 ) -> Callable[[Any, Any], Any] | None:
@@ -291,7 +301,8 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
         return fusion.keyed_by(task.locate)
     if isinstance(output, plan.WriteFiles):
         end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
-        return fusion.transform(files.make_encoder(output), output.label, end)
+        end = fusion.transform(files.make_encoder(output), output.label, end)
+        return end._replace(frame=files.pairs_of_frame) if files.takes_frames(output) else end
     return fusion.AS_VALUES
 
 

@@ -1,0 +1,73 @@
+"""Plans the steps whose functions get frames (``execution/pipeline/frames.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, get_args
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.errors import ConfigError, did_you_mean, shown
+from map_reduce.execution.pipeline import plan
+
+
+def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
+    """Return the function for batches of items. Raises ConfigError if the format is unknown, or a
+    library for it is missing."""
+    from importlib.util import find_spec  # late: few pipelines need it
+
+    formats = get_args(plan.FrameFormat)
+    if format not in formats:
+        hint = did_you_mean(str(format), formats)
+        raise ConfigError(
+            f"the format of map_batches is {shown(format)}{hint}; it can be {', '.join(formats)}. "
+            "For lists of items, leave it out"
+        )
+    libraries = ["pyarrow"] if format == "arrow" else ["pyarrow", format]
+    if missing := [name for name in libraries if find_spec(name) is None]:
+        raise ConfigError(
+            f"for map_batches(format={format!r}), run pip install {' '.join(missing)}, here and on "
+            "every node"
+        )
+    return plan.OnFrames(function, format)
+
+
+def _takes_frames(feed: plan.Feed) -> bool:
+    """Whether the first operation of a feed is a step on frames."""
+    return bool(feed.operations) and isinstance(feed.operations[0], plan.MapFrames)
+
+
+def with_record_batches(feed: plan.Feed, data: AnyInput) -> tuple[plan.Feed, AnyInput]:
+    """Let a feed that takes frames read its source as record batches, if that is a table.
+
+    If bad records are skipped, it still reads rows, since a whole batch would be one record.
+    """
+    if not (_takes_frames(feed) and isinstance(data, FileInput)):
+        return feed, data
+    rows = data.format.rows
+    if rows.kind == "table" and not data.skip_unreadable:
+        format = replace(data.format, rows=replace(rows, kind="batches"))
+        stored = {path: replace(file, format=format) for path, file in data.stored.items()}
+        data = replace(data, format=format, stored=stored)
+    elif rows.kind != "batches":
+        return feed, data
+    first, *later = feed.operations
+    return replace(feed, operations=(replace(first, reads_batches=True), *later)), data
+
+
+def with_batch_sources(
+    pipeline: plan.PipelinePlan, sources: Sequence[AnyInput]
+) -> tuple[plan.PipelinePlan, list[AnyInput]]:
+    """Let the sources whose feeds all take frames be read as record batches."""
+    feeds = (feed for stage in pipeline.stages for feed in stage.feeds if not feed.input.stage)
+    as_rows = {feed.input.source for feed in feeds if not _takes_frames(feed)}
+    inputs = [*sources]
+
+    def rewrite(feed: plan.Feed) -> plan.Feed:
+        if not (feed.input.stage or feed.input.source in as_rows):
+            feed, inputs[feed.input.source] = with_record_batches(feed, inputs[feed.input.source])
+        return feed
+
+    stages = (replace(stage, feeds=tuple(map(rewrite, stage.feeds))) for stage in pipeline.stages)
+    return replace(pipeline, stages=tuple(stages)), inputs

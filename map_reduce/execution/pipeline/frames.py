@@ -1,0 +1,88 @@
+"""Gives batches to functions as data frames, and takes the frames that functions return.
+
+Between steps, the rows of a frame stay in Arrow's form (:class:`ArrowRows`) as long as the next
+part of the chain can take them so: a step on frames, a Parquet file, a count or a table. For any
+other part they become dicts, with the values that ``read`` gives for that frame.
+
+    Parquet ─ record batches ─▶ step ─ ArrowRows ─▶ step ─ ArrowRows ─▶ Parquet
+    other items ──────────────▶      ─ dicts ─▶ other steps
+
+This module is imported only if a pipeline has frames.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from itertools import chain
+from typing import Any
+
+import pyarrow as pa
+
+from map_reduce.execution.pipeline import fusion
+from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction, ItemPairs
+from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.readers.tables.arrow_values import simplify
+from map_reduce.writers.arrow_rows import ArrowRows
+from map_reduce.writers.items import items_to_table
+from map_reduce.writers.pandas_frames import to_pandas
+
+
+def _to_polars(table: Any) -> Any:
+    import polars
+
+    return polars.from_arrow(table)
+
+
+_FRAME_MAKERS: dict[str, Callable[[Any], Any]] = {
+    "arrow": lambda table: table,
+    "pandas": lambda table: to_pandas(table, keeps_ints=True),
+    "polars": _to_polars,
+}
+
+
+def call_with_frame(function: ItemFunction, format: str, batch: list[Any]) -> Any:
+    """Return the result of a function for a batch, which it gets as a frame of this format."""
+    result = function(_FRAME_MAKERS[format](items_to_table(batch)))
+    return _await_result(result) if inspect.isawaitable(result) else as_frame_or_items(result)
+
+
+async def _await_result(result: Awaitable[Any]) -> Any:
+    return as_frame_or_items(await result)
+
+
+def in_frames(
+    function: ItemFunction, size: int, label: StepLabel, rest: ItemChain, *, reads_batches: bool
+) -> ItemChain:
+    """Replace each ``size`` rows by the items that the function returns for them.
+
+    Args:
+        function: gets a list of items and :class:`ArrowRows`.
+        reads_batches: whether each item is a record batch, whose rows are meant.
+    """
+    run = fusion.make_batch_runner(function, label, rest)
+    held: list[Any] = []
+    missing = size
+
+    def add(rows: list[Any] | ArrowRows) -> ItemPairs:
+        nonlocal held, missing
+        batches, start = [], 0
+        while start < len(rows):
+            part = rows[start : start + missing]
+            held += part if isinstance(part, list) else [part]
+            start, missing = start + len(part), missing - len(part)
+            if not missing:
+                batches.append(held)
+                held, missing = [], size
+        return chain.from_iterable(map(run, batches)) if batches else []
+
+    def add_record_batch(batch: Any) -> ItemPairs:
+        return add(ArrowRows(simplify(pa.Table.from_batches([batch]))))
+
+    def end() -> ItemPairs:
+        if held:
+            yield from run(held)
+        yield from rest.end()
+
+    return ItemChain(add_record_batch if reads_batches else lambda item: add([item]), add, end, add)

@@ -1,0 +1,50 @@
+"""Converts the frames that functions return. It is imported only if they do."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pyarrow as pa
+
+from map_reduce.errors import OutputError
+from map_reduce.readers.frames import DataFrameRows, is_pandas
+from map_reduce.writers.arrow_rows import ArrowRows
+from map_reduce.writers.arrow_table import table_of_columns
+from map_reduce.writers.columns import split_item
+
+_WITHOUT_VIEWS = {"string_view": pa.large_string(), "binary_view": pa.large_binary()}
+"""Polars exports views, which many functions of pyarrow refuse."""
+
+
+def as_frame_or_items(result: Any) -> Any:
+    """Return the result of a step on frames, in a form that loses nothing as it becomes items."""
+    if isinstance(result, pa.Array | pa.ChunkedArray):
+        return [row["value"] for row in DataFrameRows.of(pa.table({"value": result}))]
+    if is_pandas(result):
+        is_series = hasattr(result, "to_frame") and hasattr(result, "index")
+        if is_series and any(name is not None for name in result.index.names):
+            return result.to_frame("value" if result.name is None else result.name)
+        return result
+    if hasattr(result, "__arrow_c_stream__") and not hasattr(result, "to_arrow"):
+        return pa.table(result)  # a stream or a query; those of Polars are complete
+    return result
+
+
+def keep_in_arrow(frame: Any) -> ArrowRows | None:
+    """Return the rows of a frame in Arrow's form; None if they have objects that it cannot hold."""
+    own = DataFrameRows.of(frame).list_columns()
+    if not own:
+        return None
+    fields, arrays = [], []
+    try:
+        columns, _ = split_item(dict.fromkeys(name for name, _, _ in own))
+        for (_, name), (_, field, cells) in zip(columns, own, strict=True):
+            if field is None:
+                table = table_of_columns({name: cells}, None, lambda _, why: OutputError(why))
+                field, cells = table.field(0), table.column(0)
+            kind = _WITHOUT_VIEWS.get(str(field.type), field.type)
+            fields.append(field.with_name(name).with_type(kind))
+            arrays.append(cells if kind == field.type else cells.cast(kind))
+    except OutputError:  # as dicts, they are counted all the same, or the error shows the row
+        return None
+    return ArrowRows(pa.table(arrays, schema=pa.schema(fields)))

@@ -1,0 +1,75 @@
+"""Lets the rows of a frame stay in Arrow's form among the items that become a table.
+
+They get the columns that they would get as dicts (``columns.py``), but keep their types.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from map_reduce.errors import shortened
+from map_reduce.writers.arrow_table import require_pyarrow
+from map_reduce.writers.columns import (
+    PIPELINE,
+    ColumnUnion,
+    ResultRow,
+    columns_of_names,
+    name_columns,
+)
+
+
+class ArrowRows:
+    """Stands for several items, which are the rows of a :class:`pyarrow.Table`."""
+
+    __slots__ = ("table",)
+
+    def __init__(self, table: Any) -> None:
+        self.table = table
+
+    def __len__(self) -> int:
+        return len(self.table)
+
+    def __getitem__(self, rows: slice) -> ArrowRows:
+        return ArrowRows(self.table[rows])
+
+    def __repr__(self) -> str:
+        rows = "1 row" if len(self) == 1 else f"{len(self):,} rows"
+        return f"<{rows} of {shortened(', '.join(self.table.column_names))}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The pickle of a slice of a table would have all rows of that table."""
+        pa = require_pyarrow()
+        sink = pa.BufferOutputStream()
+        with pa.ipc.new_stream(sink, self.table.schema) as stream:
+            stream.write_table(self.table)
+        return _from_stream, (sink.getvalue().to_pybytes(),)
+
+
+def _from_stream(data: bytes) -> ArrowRows:
+    return ArrowRows(require_pyarrow().ipc.open_stream(data).read_all())
+
+
+def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] | ArrowRows:
+    """Add the columns of one row or of many, and return what ``items.to_tables`` takes."""
+    if not isinstance(rows, ArrowRows):
+        return union.add(rows)
+    names = rows.table.column_names
+    union.add((columns_of_names(names), names))
+    return rows
+
+
+def with_all_columns(table: Any, union: ColumnUnion) -> Any:
+    """Return the table of some rows that were added to ``union``, with all its columns."""
+    pa = require_pyarrow()
+    positions = {column: at for at, column in enumerate(columns_of_names(table.column_names))}
+    fields, arrays = [], []
+    for column, name in name_columns(union.columns, PIPELINE).items():
+        at = positions.get(column)
+        arrays.append(pa.nulls(len(table)) if at is None else table.column(at))
+        fields.append(pa.field(name, arrays[-1].type, metadata=_metadata(table, at)))
+    return pa.table(arrays, schema=pa.schema(fields))
+
+
+def _metadata(table: Any, at: int | None) -> Any:
+    """It has the types of extensions that this process has not registered."""
+    return None if at is None else table.field(at).metadata
