@@ -15,8 +15,9 @@ from typing import Any
 from openpyxl.formula.translate import Translator
 from openpyxl.styles import numbers
 from openpyxl.utils import column_index_from_string
-from openpyxl.utils.datetime import MAC_EPOCH, WINDOWS_EPOCH, from_excel, from_ISO8601
+from openpyxl.utils.datetime import MAC_EPOCH, WINDOWS_EPOCH, from_excel
 
+from map_reduce.readers.excel.iso_times import read_iso_time
 from map_reduce.readers.excel.workbook_parts import TEXT_BYTES_MAX, WorkbookParts
 
 ROWS_MAX = 1 << 22
@@ -129,7 +130,7 @@ class WorkbookCells:
             return unescape(saved)
         time_kind = self._time_kinds.get(int(style or 0))
         if kind == "d":
-            value = from_ISO8601(saved)
+            value: Any = read_iso_time(saved, time_kind)
         else:
             value = float(saved) if "." in saved or "e" in saved or "E" in saved else int(saved)
             if not time_kind:

@@ -1,0 +1,41 @@
+"""Reads the dates and times of Strict Open XML, which are text of ISO 8601 instead of numbers.
+
+They get the values that they have in an ordinary workbook. Excel writes 14:30 as
+``14:29:59.9999999999968050``, so they are rounded to milliseconds.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import date, datetime, time, timedelta
+
+from openpyxl.utils.datetime import from_ISO8601
+
+_DURATION = re.compile(r"(-?)P(?=.*\d)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:([\d.]+)S)?)?")
+
+_FRACTION = re.compile(r"\.\d+")
+
+
+def read_iso_time(text: str, time_kind: str | None) -> date | time | timedelta:
+    """Return the value of a cell whose format shows a "date", "time", "datetime" or "timedelta".
+
+    Raises:
+        ValueError: the text is none of these.
+    """
+    if duration := _DURATION.fullmatch(text):
+        sign, *parts = duration.groups("0")
+        days, hours, minutes, seconds = map(float, parts)
+        length = timedelta(days, hours=hours, minutes=minutes) + _rounded(seconds)
+        return -length if sign else length
+    value: date | time = from_ISO8601(_FRACTION.sub("", text))
+    fraction = _rounded(float(found[0]) if (found := _FRACTION.search(text)) else 0)
+    if isinstance(value, time):
+        moment = datetime.combine(date.min, value) + fraction
+        return moment - datetime.min if time_kind == "timedelta" else moment.time()
+    if isinstance(value, datetime):
+        return value + fraction
+    return datetime.combine(value, time()) if time_kind in ("datetime", "time") else value
+
+
+def _rounded(seconds: float) -> timedelta:
+    return timedelta(milliseconds=round(1000 * seconds))
