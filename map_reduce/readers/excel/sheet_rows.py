@@ -180,7 +180,8 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     if len(wide) < 2:  # one column, perhaps with a remark beside it
         return 0
     uses = Counter(chain.from_iterable(wide))
-    table = {at for at, count in uses.items() if 2 * count >= max(uses.values())}
+    most = max(uses.values())
+    table = {at for at, count in uses.items() if 2 * count >= most}
     without_index = set(sorted(table)[1:])  # pandas gives its index no name
     are_wide = [2 * len(used & table) > len(table) or used == without_index for used in filled]
     index = are_wide.index(True) if any(are_wide) else 0

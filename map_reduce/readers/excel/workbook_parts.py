@@ -32,7 +32,8 @@ TEXT_BYTES_MAX = 4 << 20
 
 DEPTH_MAX = 100
 
-_PIECE_BYTES = 1 << 16
+_PIECE_BYTES = 1 << 13
+"""The elements of a piece exist at the same time, so a larger one makes reading slower."""
 
 Element = tuple[str, str, dict[str, str], str]
 """The name of its parent, and its own name, attributes and text. Names have no prefixes."""
@@ -91,7 +92,8 @@ class WorkbookParts:
         parser, ended = _create_parser()
         bytes_in_element = 0
         with self._archive.open(part) as file:
-            while piece := file.read(_PIECE_BYTES):
+            # The parser begins an unfinished tag again with each piece, so a long one needs more.
+            while piece := file.read(_PIECE_BYTES + bytes_in_element // 32):
                 parser.Parse(piece, False)
                 bytes_in_element = 0 if ended else bytes_in_element + len(piece)
                 if bytes_in_element > TEXT_BYTES_MAX:
