@@ -128,7 +128,17 @@ class Inline:
         self._function: Callable[..., Any] = eval(compile(source, f"<--{flag}>", "eval"), scope)
 
     def __call__(self, *arguments: Any) -> Any:
-        return self._function(*arguments)
+        try:
+            return self._function(*arguments)
+        except KeyError as error:
+            name = error.args[0] if error.args else None
+            if self.parameters or name not in _names_of_members(self.tree):
+                raise
+            hint = did_you_mean(name, map(str, arguments[0]))
+            raise ValueError(
+                f'the row has no "{name}"{hint or "."} If some rows do not have it, write '
+                f'{_names_of_members(self.tree)[name]}.get("{name}"), which is then a missing value'
+            ) from None
 
     def __reduce__(self) -> Any:
         return Inline, self._arguments
@@ -145,6 +155,11 @@ class Inline:
         return record == "row" or any(
             isinstance(_subscript_of(node, record), str) for node in ast.walk(self.tree)
         )
+
+    @property
+    def asks_for_text(self) -> bool:
+        """Whether its result is meant as text, as that of ``str(f[1])`` is."""
+        return _called(self._result) == "str"
 
     def name_results(self) -> tuple[str, ...]:
         """Return a name for each cell of its result, such as ``city`` for ``row["city"]``."""
@@ -478,6 +493,16 @@ def _subscript_of(node: ast.AST, name: str) -> Any:
         with suppress(ValueError, TypeError):  # it is no constant
             return ast.literal_eval(node.slice)
     return None
+
+
+def _names_of_members(tree: ast.expr) -> dict[Any, str]:
+    """Return the names in ``row["user"]["id"]``, each with the code of the object that has it."""
+    return {
+        node.slice.value: owner
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant)
+        if _is_text(node.slice) and re.match(r"row\b", owner := ast.unparse(node.value))
+    }
 
 
 def _name_cells(node: ast.expr) -> tuple[str, ...]:

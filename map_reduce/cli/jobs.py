@@ -55,7 +55,7 @@ def release_job(options: argparse.Namespace) -> int:
 
 def fetch_results(options: argparse.Namespace) -> int:
     """Wait for a job, then print or save its results."""
-    prepare_output(options.output, options.format, options.top, options.by, options.write_header)
+    prepare_output(options)
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)

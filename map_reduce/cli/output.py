@@ -15,7 +15,7 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TextIO
 
-from map_reduce.cli.tables import Layout, format_table, in_one_line
+from map_reduce.cli.tables import TABLE_STYLES, Layout, format_table, in_one_line
 from map_reduce.client.formatting import short_id
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.job_control import JobControl
@@ -24,7 +24,7 @@ from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
 from map_reduce.util.user_warnings import logged_warnings
-from map_reduce.writers.formats import Header, check_format, check_header
+from map_reduce.writers.formats import check_format, check_header
 from map_reduce.writers.unwritable import unwritable_error, unwritable_item_error
 from map_reduce.writers.values import json_encoder
 
@@ -36,27 +36,22 @@ RESULTS_AT_A_TIME = 1 << 14
 _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
 
 
-def prepare_output(
-    folder: str | None,
-    format: str | None,
-    top: int | None,
-    by: str | None = None,
-    header: Header = None,
-) -> None:
+def prepare_output(options: argparse.Namespace) -> None:
     """Check the flags for the output before the job begins.
 
     Raises:
-        ConfigError: there is no such format, or the number of results to print is wrong, or ``by``,
-            which names files, was given without a folder.
+        ConfigError: there is no such format, or the number of results to print is wrong, or a flag
+            for files was given without a folder.
         OutputError: the folder is not empty, or cannot be made.
     """
+    folder, format, top, header = options.output, options.format, options.top, options.write_header
     if top is not None and top < 1:
         raise ConfigError(f"--top is {top}; it is the number of results to print, at least 1")
     if top is not None and folder is not None:
         raise ConfigError("--top prints results; to write them to a file, use > FILE, not --output")
     if format is not None:
         check_format(format)
-        if folder is None:
+        if folder is None and choose_style(options) != "csv-raw":
             print(
                 "map-reduce: --format is for files: without --output FOLDER, results are printed "
                 "as lines of text, or as --csv, --tsv or --json says",
@@ -67,7 +62,7 @@ def prepare_output(
     check_header(header, format or "csv")  # without a format, that of the job counts
     if folder is not None:
         open_destination(folder).check()
-    elif by is not None:
+    elif options.by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
 
 
@@ -104,7 +99,7 @@ class Printer:
     """Prints results on standard output, as the flags say.
 
     Attributes:
-        style: "table", "tsv", "csv" or "json"; "" for lines without a header.
+        style: one of the ``TABLE_STYLES``, or "json"; "" for lines without a header.
         top: print only this many results, those with the largest values.
         head: print only this many results, the first ones.
         ranks_first: whether each value is a dict, of which ``top`` compares the first entry.
@@ -126,7 +121,7 @@ class Printer:
             first = list(islice(results, 1))
             results = chain(first, results)
             style = "table" if first and not isinstance(first[0], str | bytes) else ""
-        if style in ("table", "tsv", "csv"):
+        if style in TABLE_STYLES:
             _write_lines(format_table(results, layout, style), out)
         elif style == "json" and layout.is_flat:
             write_items(map(layout.without_empty_key, results), out, as_json=True)
@@ -152,7 +147,7 @@ def choose_style(options: argparse.Namespace) -> str:
         raise ConfigError(
             f"--{style} prints results; to write them to a file, use > FILE, not --output"
         )
-    return style
+    return "csv-raw" if (style, options.format) == ("csv", "csv-raw") else style
 
 
 def _as_pair(item: Any) -> tuple[Any, Any]:
@@ -217,16 +212,17 @@ def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
                 f"--top: the results cannot be ranked: {error}. Run it without --top"
             ) from error
         if ordered and type(ordered[0][1]) is str:
-            _warn_of_numerals([value for _, value in ordered])
+            advice = "Make the values numbers, as fields(1, number=2) and float(…) do"
+            warn_of_numerals([value for _, value in ordered], "--top", advice)
         best = (ordered + nans + nones)[:count]
     return best
 
 
-def _warn_of_numerals(texts: list[str]) -> None:
+def warn_of_numerals(texts: list[str], flag: str, advice: str) -> None:
+    """Warn if all texts are numbers, and would have another order as such."""
     from map_reduce.cli.text_checks import TextChecks  # late: most results are numbers
 
-    advice = "Make the values numbers, as fields(1, number=2) and float(…) do"
-    TextChecks("--top", "", advice).order(sorted, texts)
+    TextChecks(flag, "", advice).order(sorted, texts)
 
 
 def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: bool) -> None:

@@ -16,7 +16,7 @@ from map_reduce import maps, reducers
 from map_reduce.calls import is_async
 from map_reduce.cli import query_steps as steps
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
-from map_reduce.cli.functions import load_functions, load_record_function, split_reducers
+from map_reduce.cli.functions import REFERENCE, load_functions, load_record_function, split_reducers
 from map_reduce.cli.tables import Layout
 from map_reduce.cli.text_checks import TextChecks
 from map_reduce.errors import ConfigError, FunctionError, shortened
@@ -26,8 +26,10 @@ from map_reduce.reducers.quantiles import Quantile
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.collection import Pipeline
 
-_COLUMN = r"\s*(?:-?\d+|[^\W\d][\w .-]*)"
+_COLUMN = r"\s*(?:-?\d+|\d+[-/]\d\d+|[^\W\d][\w .-]*)"
 _COLUMNS = re.compile(f"{_COLUMN}(?:,{_COLUMN})*")
+_CODE = re.compile(r"""\b(?:row|f|line)[\[.)]|\$\w|"|\(\)|\*\s*\d|^\s*lambda\b|(?:^|,)\s*(?:,|$)""")
+"""Finds what shows that a text with a mistake is an expression, and not the name of a column."""
 
 _CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
@@ -48,6 +50,7 @@ class Query:
     Attributes:
         functions: those of ``--map``, ``--reduce``, ``--combine``, ``--sort-values`` and ``--by``.
         layout: the columns of the results.
+        doubts: for each flag whose text is taken for a column, why it is no expression.
 
     Raises:
         ConfigError: the flags do not go together.
@@ -57,6 +60,7 @@ class Query:
     def __init__(self, options: argparse.Namespace, notation: Notation) -> None:
         _check_flags(options)
         self._options = options
+        self.doubts: dict[str, str] = {}
         texts = {role: getattr(options, role) for role in ("map", "reduce", "combine", "by")}
         texts["sort-values"] = options.sort_values
         given = {role: text for role, text in texts.items() if text}
@@ -182,9 +186,21 @@ class Query:
             items = items.map(steps.counted_pair).flat_map(
                 steps.WithNumber(self._notation.to_number_or_text, self._counter_name)
             )
-        if self._options.sort:
-            return items.sort(None if self.layout.value_names is None else 0)
-        return items
+        return self._sort(items) if self._options.sort else items
+
+    def _sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
+        """Sort fields that are numerals as numbers. The keys of a map function are as in a job."""
+        of_pairs = self.layout.value_names is not None
+        function = self._map or self._key or self._value
+        has_fields = self._gives_items if self._map else function is not None
+        as_text = items.sort(0 if of_pairs else None)
+        if not has_fields or (isinstance(function, Inline) and function.asks_for_text):
+            return as_text
+        options = self._options
+        if options.cache or options.depends_on or options.cache_version is not None:
+            items = as_text  # the keys of stored entries include this step
+        mark = self._notation.decimal or self._notation.recognised
+        return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))
 
     @property
     def _record_functions(self) -> list[Function]:
@@ -314,13 +330,20 @@ class Query:
     def _load_columns(self, text: str | None, flag: str, has_rows: bool = False) -> Function | None:
         """Return the function for names or numbers of columns, or for an expression.
 
-        A name such as ``line`` is a column where it cannot have its meaning in expressions.
+        A name such as ``line`` is a column where it cannot have its meaning in expressions. So is a
+        text such as ``Price (EUR)``, which is no valid expression.
         """
         if text is None:
             return None
         names = [name.strip() for name in text.split(",")]
         if not _COLUMNS.fullmatch(text):
-            return load_record_function(text, flag, self._notation)
+            try:
+                return load_record_function(text, flag, self._notation)
+            except FunctionError as error:
+                if _CODE.search(text) or REFERENCE.fullmatch(text):
+                    raise
+                self.doubts[flag] = f"If you mean an expression, and not a column: {error}"
+                names = split_reducers(text) if flag == "key" else [text.strip()]
         first_words = {re.split(r"[ .-]", name)[0] for name in names}
         is_column = has_rows and "line" in first_words
         named_format = format_of_name(self._options.files[0])

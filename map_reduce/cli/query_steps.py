@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import re
+import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +20,11 @@ NO_KEY = ()
 """The key of a total: it has no columns."""
 
 WITHOUT_VALUE = "rows without a value"
+
+_NOT_AVAILABLE = re.compile(r"(?i)\s*(?:[-.?*]+|#?n[/.]a\.?)\s*")
+"""Matches what people write in place of a number, if it is no word."""
+
+_NUMERAL = {mark: re.compile(rf"\s*[-+]?(?!0\d)\d+(?:[{mark}]\d+)?\s*") for mark in ".,"}
 
 
 @dataclass(frozen=True)
@@ -124,6 +131,34 @@ def value_of(pair: Any) -> Any:
 
 
 @dataclass(frozen=True)
+class NumeralsInOrder:
+    """The key of ``--sort``: numerals are in the order of their values, where "1" is among texts.
+
+    So codes such as ``007`` stay text, and the months ``01`` to ``09`` come before ``10``.
+    A numeral becomes another text, so that other texts need no wrapping, and sort at full speed.
+
+    Attributes:
+        mark: the decimal mark.
+        of_pairs: whether the items are pairs, of which only the key counts.
+    """
+
+    mark: str
+    of_pairs: bool
+
+    def __call__(self, item: Any) -> Any:
+        return self._rank(item[0] if self.of_pairs else item)
+
+    def _rank(self, key: Any) -> Any:
+        if type(key) is not str:
+            return tuple(map(self._rank, key)) if type(key) is tuple else key
+        if not _NUMERAL[self.mark].fullmatch(key):
+            return key
+        (bits,) = struct.unpack("q", struct.pack("d", float(key.replace(",", "."))))
+        place = ~bits if bits < 0 else bits + (1 << 63)  # it grows with the float
+        return f"1\0{place:016x}{len(key):04x}{key}"  # long ids can be the same float
+
+
+@dataclass(frozen=True)
 class WithNumber:
     """Gives a pair with its value converted, or nothing if the value is missing.
 
@@ -140,12 +175,12 @@ class WithNumber:
 
     def __call__(self, pair: Any) -> list[tuple[Any, Any]]:
         key, value = pair
-        if _is_missing(value):
+        number = None if _is_missing(value) else self.convert(value)
+        if number is None or (type(number) is str and _NOT_AVAILABLE.fullmatch(number)):
             counter(self.counter_name).add()
             if self.text_reducer:
                 self._warn(f"does not get the missing value {shown(value)}")
             return []
-        number = self.convert(value)
         if self.text_reducer and number is not value and ZERO_PADDED.match(value):
             self._warn(f"gets {shown(value)} as the number {number}")
         return [(key, (number, value) if self.keeps_text else number)]

@@ -18,6 +18,7 @@ from map_reduce.cli.output import (
     plain_warnings,
     prepare_output,
     save_output,
+    warn_of_numerals,
     write_job_started,
     write_next_steps,
     write_summary,
@@ -34,6 +35,9 @@ from map_reduce.writers.formats import look_up_format
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.collection import Pipeline
     from map_reduce.client.pipeline.handle import PipelineHandle
+
+KEYS_CHECKED = 1000
+"""If this many keys of a sorted job are numerals, the command warns of their order."""
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -72,7 +76,7 @@ def run_job(options: argparse.Namespace) -> int:
     _check_query_flags(options, query)
     if options.write_header:
         options.format = options.format or "csv"
-    prepare_output(options.output, options.format, options.top, options.by, options.write_header)
+    prepare_output(options)
     printer = Printer(
         choose_style(options), query.layout, options.top, options.head, query.has_several_reducers
     )
@@ -110,7 +114,7 @@ def run_job(options: argparse.Namespace) -> int:
         source: Any = ReadOnce(files)
         results = query.apply(server.read(source, options=job_options), limits)
         if _is_preview(options, query):
-            return _preview(results, printer, options)
+            return _preview(results, query, printer, options)
         return _follow(server, _start_pipeline(results, query, options), query, printer, options)
 
 
@@ -178,11 +182,13 @@ def _start_pipeline(
     return results.map(query.layout.converter(format)).start(save_as=format)
 
 
-def _preview(results: Pipeline[Any], printer: Printer, options: argparse.Namespace) -> int:
+def _preview(
+    results: Pipeline[Any], query: Query, printer: Printer, options: argparse.Namespace
+) -> int:
     try:
         first = results.take(options.head)
     except (MapError, ReduceError) as error:
-        print(f"map-reduce: {error}", file=sys.stderr)
+        print(f"map-reduce: {error}", *query.doubts.values(), sep="\n", file=sys.stderr)
         if options.on_bad_record == "fail":
             print(SKIP_ADVICE, file=sys.stderr)
         return EXIT_FAILED
@@ -208,12 +214,16 @@ def _follow(
             job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
-            first = list(islice(results, 1)) or query.results_of_no_records()
-            printer.print(chain(first, results))
+            checks_order = options.sort and query.has_results_of_job
+            first = list(islice(results, KEYS_CHECKED if checks_order else 1))
+            if checks_order and all(type(key) is str for key, _ in first):
+                advice = "For the order of numbers, use --key in place of --map"
+                warn_of_numerals([key for key, _ in first], "--sort", advice)
+            printer.print(chain(first or query.results_of_no_records(), results))
         else:
             save_output(job, options, query.functions.get("by"))
     except (MapError, ReduceError) as error:
-        print(f"map-reduce: {error}", file=sys.stderr)
+        print(f"map-reduce: {error}", *query.doubts.values(), sep="\n", file=sys.stderr)
         if options.on_bad_record == "fail":
             write_next_steps(job, flags, sys.stderr)
         return EXIT_FAILED

@@ -22,17 +22,17 @@ from map_reduce.writers.columns import (
     fields_of,
     split,
 )
-from map_reduce.writers.csv_cells import csv_row_formatter
+from map_reduce.writers.csv_cells import protect_formula
 from map_reduce.writers.formats import look_up_format
 from map_reduce.writers.values import json_encoder
 
+TABLE_STYLES = ("table", "tsv", "csv", "csv-raw")
 ROWS_AT_A_TIME = 1 << 12
 MEMORY_BYTES_MAX = 1 << 24
 PADDING_MAX = 60
 """A longer cell does not widen its column."""
 
 _TSV_ESCAPES = str.maketrans({"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"})
-_join_csv = csv_row_formatter("", line_end="")
 _NUMBER = re.compile(r"([-+]?\d+(\.\d*)?(e[-+]?\d+)?|nan|-?inf)?")
 _encode_json = json_encoder(repr)
 
@@ -129,11 +129,11 @@ def cell_text(cell: Any) -> str:
 
 
 def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[str]:
-    """Yield the header and a line for each item, in the style "table", "tsv" or "csv".
+    """Yield the header and a line for each item, in one of the :data:`TABLE_STYLES`.
 
     The last item can add a column, or widen one. So the rows wait in a temporary file.
     """
-    to_text = _readable_text if style == "table" else cell_text
+    to_text = {"table": _readable_text, "csv": _protected_text}.get(style, cell_text)
     cells = map(layout.to_row, _in_one_spelling(items))
     rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
     columns: dict[str, _TableColumn] = {}
@@ -145,14 +145,14 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
                 if style == "table":
                     column.fit([row.get(name, "") for row in batch])
         columns = columns or {name: _TableColumn(name) for name in layout.header()}
+        header, join = _begin_table(columns, style)
         if columns:
-            names = [*map(to_text, columns)]
-            yield _join(names, columns.values(), style)
+            yield header
         end = waiting.tell()
         waiting.seek(0)
         while waiting.tell() < end:
             for row in pickle.load(waiting):
-                yield _join([row.get(name, "") for name in columns], columns.values(), style)
+                yield join([row.get(name, "") for name in columns])
 
 
 def _in_one_spelling(items: Iterable[Any]) -> Iterator[Any]:
@@ -183,12 +183,26 @@ class _TableColumn:
         return padding + text if self._has_numbers else text + padding
 
 
-def _join(texts: list[str], columns: Iterable[_TableColumn], style: str) -> str:
-    if style == "tsv":
-        return "\t".join(text.translate(_TSV_ESCAPES) for text in texts)
-    if style == "csv":
-        return _join_csv(texts or [""])
-    return "  ".join(map(_TableColumn.pad, columns, texts)).rstrip()
+def _begin_table(
+    columns: dict[str, _TableColumn], style: str
+) -> tuple[str, Callable[[list[str]], str]]:
+    """Return the header, and the function that joins the cells of a row."""
+    if style.startswith("csv"):
+        from map_reduce.execution.reduce.csv_files import begin_csv  # late: few runs print CSV
+
+        header, format_row = begin_csv([*columns], style)
+        return header[:-1], lambda texts: format_row(texts or [""])[:-1]
+
+    def join(texts: Iterable[str]) -> str:
+        if style == "tsv":
+            return "\t".join(text.translate(_TSV_ESCAPES) for text in texts)
+        return "  ".join(map(_TableColumn.pad, columns.values(), texts)).rstrip()
+
+    return join(columns if style == "tsv" else map(_readable_text, columns)), join
+
+
+def _protected_text(cell: Any) -> str:
+    return str(cell) if isinstance(cell, Number) else protect_formula(cell_text(cell))
 
 
 def _readable_text(cell: Any) -> str:

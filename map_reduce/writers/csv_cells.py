@@ -30,8 +30,13 @@ def looks_like_formula(text: str) -> bool:
     return text.lstrip()[:1] in _FORMULA_STARTS and not re.fullmatch(_HARMLESS, text)
 
 
+def protect_formula(text: str) -> str:
+    """Return the text in a form that a spreadsheet does not evaluate."""
+    return f"'{text}" if looks_like_formula(text) else text
+
+
 def csv_row_formatter(
-    also_quoted: str = SPREADSHEET_SEPARATORS, *, quote_all: bool = False, line_end: str = "\n"
+    also_quoted: str = SPREADSHEET_SEPARATORS, *, quote_all: bool = False
 ) -> Callable[[Sequence[str | None]], str]:
     """Return a function that writes cells as a row of CSV.
 
@@ -51,6 +56,6 @@ def csv_row_formatter(
         except csv.Error:  # Python 3.10 refuses NUL
             row = write([cell and cell.replace("\0", _NUL_STAND_IN) for cell in cells])
             row = row.replace(_NUL_STAND_IN, "\0")
-        return row.removesuffix(end) + line_end
+        return row.removesuffix(end) + "\n"
 
     return format_row

@@ -23,7 +23,7 @@ from map_reduce.writers.columns import (
     split_item,
     split_pair,
 )
-from map_reduce.writers.csv_cells import csv_row_formatter, looks_like_formula
+from map_reduce.writers.csv_cells import csv_row_formatter, protect_formula
 from map_reduce.writers.unwritable import (
     CONVERT_ADVICE,
     ENCODING_ERRORS,
@@ -65,7 +65,7 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
                 continue
             text = cell if type(cell) is str else to_scalar(cell)
             if isinstance(text, str):
-                cells[at] = "'" + text if not raw and looks_like_formula(text) else text
+                cells[at] = text if raw else protect_formula(text)
             else:
                 cells[at] = to_json(cell) if text is UNKNOWN else "" if text is None else str(text)
         if not _READS_NUL:

@@ -1,0 +1,74 @@
+"""The shell reads tables as people make them: names with units, gaps, numerals and formulas."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from map_reduce.cli.query_steps import NumeralsInOrder
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("units.csv").write_text('city,"Price ($, net)",km/h,2023-24\nA,10,1,7\nA,5,1,8\n')
+    Path("months.csv").write_text("month,n\n10,9\n2,100\n2,N/A\n10,?\n1,3\n")
+    Path("calls.jsonl").write_text('{"ms": 30, "user": {"id": 1}}\n{"ms": 9, "user": {}}\n{}\n')
+    Path("formulas.csv").write_text("=k,n\n=1+1,-4\na;=2,-inf\n")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("units.csv --key city,km/h --value 'Price ($, net)' --reduce sum", "A\t1\t15\n"),
+        ("units.csv --value 2023-24 --reduce sum", "15\n"),
+        ("units.csv --key '\"all\"' --value km/h --reduce sum", "all\t2\n"),
+        (
+            "months.csv --key month --value 'row[\"n\"]' --reduce max --sort",
+            "1\t3\n2\t100\n10\t9\n",
+        ),
+        ("months.csv --key 'str(row[\"month\"])' --sort", "1\n10\n10\n2\n2\n"),
+        ("calls.jsonl --where 'row.get(\"ms\") > 15' --reduce count", "1\n"),
+    ],
+)
+def test_answers(shell, arguments, expected):
+    assert shell(arguments) == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        ("units.csv --key 'len(city)'", 'For a column write row["city"]'),
+        ("units.csv --key 'row[\"city\"'", "not a Python expression"),
+        ("calls.jsonl --where 'row[\"ms\"] > 15'", 'write row.get("ms")'),
+        ('calls.jsonl --key \'row["user"]["id"]\'', "write row['user'].get(\"id\")"),
+        ("calls.jsonl --key '{}[row[\"ms\"]]'", "KeyError: 30"),
+    ],
+)
+def test_errors_say_what_to_write(shell, arguments, says):
+    assert says in shell(arguments, 1)
+
+
+def test_numerals_are_in_the_order_of_their_values_among_other_texts():
+    texts = ["", "-", "007", "01", "-10", "-9.5", "0", "9", "9.5", "10", "9" * 20]
+    texts += ["1" + "0" * 20, "a"]
+    assert sorted(set(texts), key=NumeralsInOrder(".", False)) == texts
+    pairs = [(("a", "9,5"), 2), (("a", "10"), 1), (("b", "1"), 0)]
+    assert sorted(set(pairs), key=NumeralsInOrder(",", True)) == pairs
+
+
+def test_a_job_that_sorts_numerals_as_text_gives_a_warning(shell):
+    assert (
+        shell("months.csv --map 'fields(\"month\")' --reduce count --sort") == "1\t1\n10\t2\n2\t2\n"
+    )
+    assert "use --key" in shell.messages
+
+
+@pytest.mark.parametrize(("format", "cell"), [("csv", "\n'=1+1,"), ("csv-raw", "\n=1+1,")])
+def test_printed_csv_is_saved_csv(shell, format, cell):
+    query = f"formulas.csv --key =k --value n --reduce min --sort --format {format}"
+    shell(f"{query} --output saved")
+    printed = shell(f"{query} --csv")
+    assert cell in printed
+    assert printed == "".join(path.read_text() for path in Path("saved").glob("part-*"))
