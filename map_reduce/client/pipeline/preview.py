@@ -19,7 +19,13 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.items.chunking import item_chunks
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs.kinds import (
+    AnyInput,
+    Converters,
+    FileInput,
+    ItemInput,
+    collect_converters,
+)
 from map_reduce.client.inputs.recognition import table_warnings
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
@@ -75,16 +81,18 @@ def take_first(runner: PipelineRunner, planned: Planned, options: Options, count
 def _find_head(stages: tuple[PlannedStage, ...]) -> int | None:
     """Return how many stages have to run on all their input, before the others can run in rounds;
     None if rounds are impossible, or would save nothing."""
-    head = max((n for n, stage in enumerate(stages, 1) if not _streams(stage)), default=0)
+    whole = (n for n, stage in enumerate(stages, 1) if not _streams(stage, n == len(stages)))
+    head = max(whole, default=0)
     rest = stages[head:]
     reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
     saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
     return head if saves and not reads_inside else None
 
 
-def _streams(stage: PlannedStage) -> bool:
+def _streams(stage: PlannedStage, is_last: bool) -> bool:
     joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
-    return isinstance(stage.output, StoreItems) and not joins
+    output = stage.output
+    return isinstance(output, StoreItems) and not joins and (is_last or output.limit is None)
 
 
 class _Round(NamedTuple):
@@ -93,6 +101,7 @@ class _Round(NamedTuple):
     feed: Feed
     pieces: tuple[Any, ...]
     source: PipelineSource | None = None
+    converters: Converters | None = None
 
 
 class _Preview:
@@ -171,7 +180,7 @@ class _Preview:
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled
                         self._tell_guesses(pieces)
-                    yield _Round(feed, pieces, source)
+                    yield _Round(feed, pieces, source, collect_converters([data]))
 
     def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
@@ -195,7 +204,7 @@ class _Preview:
     def _submit(
         self, stage: PlannedStage, round_: _Round, limit: int | None
     ) -> PipelineHandle[Any]:
-        feed, pieces, source = round_
+        feed, pieces, source, converters = round_
         stages: tuple[PlannedStage, ...] = ()
         options = self._options
         if stage.call is None:
@@ -208,7 +217,8 @@ class _Preview:
         plan = PipelinePlan((*stages, last))
         stored = [] if source is None or source.stored is None else [source.stored]
         name = name_plan(plan, "first items" if source is None else source.name)
-        return self._runner.submit(plan, [SampleInput(pieces, (), 1.0, "")], options, name, stored)
+        sample = SampleInput(pieces, (), 1.0, "", converters or {})
+        return self._runner.submit(plan, [sample], options, name, stored)
 
 
 def _guess_needed(stage: PlannedStage, missing: int) -> int:
