@@ -281,6 +281,7 @@ class Explanation:
         stages: the stages of a pipeline. The sizes above are then those of all stages together.
         cache: what the job reuses from the cache, or would reuse. Estimates of time and size are
             those of a run that reuses nothing.
+        types: for each ``Csv(…, types="infer")``, the argument that names what was inferred.
     """
 
     kind: str
@@ -302,6 +303,11 @@ class Explanation:
     reading_share: float | None = None
     grouping_share: float | None = None
     cache: str = ""
+    types: tuple[str, ...] = ()
+
+    def _with_types(self, types: tuple[str, ...]) -> Explanation:
+        """Return the same with these inferred types."""
+        return dataclasses.replace(self, types=types)
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
@@ -315,6 +321,7 @@ class Explanation:
         else:
             rows = [*self._phase_rows(), *self._time_rows()]
         rows += [("cache", self.cache, "")] if self.cache else []
+        rows += [("inferred", types, "") for types in self.types]
         lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
         lines += _profile_lines(self.functions)
         lines += [f"  ! {line}" for line in self.advice]

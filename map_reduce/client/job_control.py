@@ -85,6 +85,7 @@ class JobControl(StoredInput):
         self._keeper = keeper
         self._show_progress = show_progress
         self._combines = combines
+        self._inferred_types = submitted.inferred_types
         self._outlives = outlives
         self._job = job
         self._wait_lock = threading.Lock()  # a second result() waits for the first
@@ -223,7 +224,7 @@ class JobControl(StoredInput):
         stacks = status.tally.stacks
         return explain.explain_measured(
             status.figures, status.progress, combines=self._combines, stacks=stacks
-        )
+        )._with_types(self._inferred_types)
 
     def logs(self) -> list[LogLine]:
         """Return the lines that the job's tasks have printed, logged and warned so far, by time.

@@ -19,7 +19,12 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
 from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
 from map_reduce.client.inputs.kinds import AnyInput, collect_converters
-from map_reduce.client.inputs.recognition import recognise_inputs, with_columns, with_types
+from map_reduce.client.inputs.recognition import (
+    list_inferred_types,
+    recognise_inputs,
+    with_columns,
+    with_types,
+)
 from map_reduce.client.submission import SubmittedJob, submit_dataset
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
@@ -62,7 +67,7 @@ def start_job(
         undo.pop_all()
     return JobHandle(
         session,
-        submitted,
+        submitted._replace(inferred_types=list_inferred_types(sources)),
         job.name,
         show_progress=show_progress,
         keeper=keeper,
@@ -149,5 +154,7 @@ def estimate_job(
     if job.call_policy is not None:
         records = status.progress.records
         called = min(records, each * len(sample.pieces))
-        return explain.explain_estimated_calls(figures, sample, job, records, called)
-    return explain.explain_estimated(figures, sample, combines=job.combine is not None)
+        estimate = explain.explain_estimated_calls(figures, sample, job, records, called)
+    else:
+        estimate = explain.explain_estimated(figures, sample, combines=job.combine is not None)
+    return estimate._with_types(list_inferred_types(sources))

@@ -105,10 +105,14 @@ PutBlock = Callable[[bytes], BlockRef]
 
 
 class SubmittedJob(NamedTuple):
-    """A submitted job, and the node that has taken it, if any; that node is asked first."""
+    """A submitted job, and the node that has taken it, if any; that node is asked first.
+
+    ``inferred_types`` are those of its inputs, as ``explain`` shows them.
+    """
 
     job_id: str
     master: Member | None
+    inferred_types: tuple[str, ...] = ()
 
 
 class PipelineStages(NamedTuple):

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planner import Planned
+from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
 
 
@@ -61,6 +62,8 @@ def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
     name = f"stage {read.stage}" if read.stage else planned.sources[read.source].name
     broadcasts = " and ".join(map(str, read.broadcasts))
     yield f"read {name}{f', if stage {broadcasts} is broadcast' if broadcasts else ''}"
+    if isinstance(source := None if read.stage else planned.sources[read.source], PipelineSource):
+        yield from (f"  inferred: {types}" for types in source.inferred_types())
     if shown := _list_shown(feed.operations):
         yield f"  {_describe_operations(shown)}"
 

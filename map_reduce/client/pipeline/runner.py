@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.recognition import list_inferred_types
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import NAME_CHARACTERS_MAX, Planned
@@ -151,7 +152,7 @@ class PipelineRunner:
             pins.pop_all()
         handle: PipelineHandle[Any] = PipelineHandle(
             self.session,
-            submitted,
+            submitted._replace(inferred_types=list_inferred_types(inputs)),
             job.name,
             show_progress=self._show_progress,
             keeper=self._keeper,

@@ -17,9 +17,9 @@ from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.recognition import with_columns
+from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
 from map_reduce.errors import InputError, shortened
-from map_reduce.files import Files
+from map_reduce.files import Csv, Files
 from map_reduce.messages import PartItems, Split
 from map_reduce.util.redaction import redact_links
 
@@ -70,6 +70,13 @@ class PipelineSource:
             assert isinstance(files, FileInput)
             return math.inf if files.pipes else files.size_bytes
         return ITEM_BYTES * len(data) if isinstance(data, Sized) else math.inf
+
+    def inferred_types(self) -> tuple[str, ...]:
+        """Return the argument that names its types, if they are inferred. A pipe loses nothing."""
+        data = self._data
+        if isinstance(data, Csv) and data.types == "infer":
+            return list_inferred_types([with_types(None, describe_input(data, True))])
+        return list_inferred_types([data.as_source()]) if isinstance(data, Dataset) else ()
 
     def as_table(self, names: Sequence[str]) -> Any:
         """Return its files as a table with columns of these names; None if nothing would change."""

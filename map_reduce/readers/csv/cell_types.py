@@ -175,7 +175,7 @@ def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str
     absent = NULL_TEXTS.union(missing)
     cells = [text for text in texts if text.strip() not in absent]
     forms = (("int", mark), ("float", mark), ("date", ""), ("datetime", ""), ("datetime", ZONED))
-    has_digits = any(letter.isdigit() for text in cells for letter in text)
+    has_digits = re.search("[0-9]", "".join(cells))
     for kind, form in forms if has_digits else (("bool", ""),) if cells else ():
         reader = CellReader(column := ColumnType(name, kind, form), is_inferred=True)
         if type(reader.read_cell(cells[0])) is not Misfit and not reader.read(cells)[1]:

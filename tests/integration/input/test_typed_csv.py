@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import zipfile
 from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
@@ -156,10 +157,38 @@ def test_all_files_get_the_same_inferred_types(tmp_path: Path) -> None:
 def test_a_cell_beyond_the_sample_gets_the_types_to_write(
     tmp_path: Path, cell: str, wider: str
 ) -> None:
-    text = "n,note\n" + f"1,{'x' * 200}\n" * 2000 + f"{cell},x\n"
+    text = "n,note\n" + f"1,{'x' * 200}\n" * 3000 + f"{cell},x\n"
     (path := tmp_path / "late.csv.gz").write_bytes(gzip.compress(text.encode()))
-    with pytest.raises(InputUnreadableError, match=f"line 2002 .*types={{'n': {wider}, 'note': s"):
+    with pytest.raises(InputUnreadableError, match=f"line 3002 .*types={{'n': {wider}, 'note': s"):
         rows_of(Csv(path, types="infer"))
+
+
+def test_cells_of_several_lines_do_not_mislead_the_sample(tmp_path: Path) -> None:
+    row = '1,"' + "a line, with a comma\n" * 50 + '"\n'
+    assert rows_of(Csv(write(tmp_path, "n,note\n" + row * 900), types="infer"))[0]["n"] == 1
+
+
+def test_the_last_line_of_a_small_file_counts_without_its_end(tmp_path: Path) -> None:
+    (path := tmp_path / "small.csv.gz").write_bytes(gzip.compress(b"n\n1\n2.5"))
+    assert rows_of(Csv(path, types="infer")) == [{"n": 1}, {"n": 2.5}]
+
+
+def test_the_members_of_an_archive_are_sampled(tmp_path: Path) -> None:
+    with zipfile.ZipFile(path := tmp_path / "both.zip", "w") as archive:
+        archive.writestr("a.csv", "n\n1\n")
+        archive.writestr("b.csv", "n\n2.5\n")
+    assert rows_of(Csv(path, types="infer")) == [{"n": 1}, {"n": 2.5}]
+
+
+def test_explain_shows_the_argument_to_paste(server: ServerInterface, tmp_path: Path) -> None:
+    sales = Csv(write(tmp_path), types="infer")
+    argument = "types={'City': str, 'amount': float, 'day': date, 'zip': str}"
+    assert argument in server.read(sales).explain()
+    assert argument in str(server.explain(sales, maps.fields("day"), reducers.count))
+    job = server.startup(sales, maps.fields("day"), reducers.count)
+    job.wait()
+    assert argument in str(job.explain())
+    assert rows_of(Csv(*sales.paths, **eval(f"dict({argument})"))) == rows_of(sales)
 
 
 def test_the_types_of_a_pipe_are_inferred(server: ServerInterface) -> None:
@@ -168,6 +197,7 @@ def test_the_types_of_a_pipe_are_inferred(server: ServerInterface) -> None:
         file.write("n\n1\n2\n")
     with open(reading):
         numbers = server.read(Csv(f"/dev/fd/{reading}", types="infer"))
+        assert "types={'n': int}" in numbers.explain()
         assert numbers.collect() == [{"n": 1}, {"n": 2}]
 
 

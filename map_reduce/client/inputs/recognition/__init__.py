@@ -12,13 +12,14 @@ misreads another. A new case gets a clear error or an argument, not another rule
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, cast
 
-from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
 from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
 from map_reduce.files import Files
 from map_reduce.maps import Fields
+from map_reduce.messages import BlockText
 from map_reduce.session.cluster import Session
 
 Source = TypeVar("Source", bound=AnyInput)
@@ -42,6 +43,19 @@ def with_types(session: Session | None, source: Source) -> Source:
     from map_reduce.client.inputs.recognition.column_types import settle_types  # late: it samples
 
     return cast("Source", settle_types(session, cast("FileInput", source)))
+
+
+def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
+    """Return the argument ``types={…}`` for each input or dataset whose types were inferred."""
+    found = []
+    for source in sources:
+        first = source.splits[0] if isinstance(source, RingInput) and source.splits else source
+        cells = first.format.rows.cells if isinstance(first, FileInput | BlockText) else None
+        if cells is not None and cells.is_inferred:
+            from map_reduce.readers.csv.cell_types import format_types  # late: few jobs need it
+
+            found.append(format_types(cells.types))
+    return tuple(found)
 
 
 def recognise_inputs(

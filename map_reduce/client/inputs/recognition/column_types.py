@@ -49,7 +49,7 @@ class _Column:
     def find_mark(self) -> str:
         """Return the mark that ``number=`` would use."""
         mark = choose_mark(self._parts)
-        if mark != EITHER or not self._has(",") and not self._has("."):
+        if mark != EITHER or (not self._has(",") and not self._has(".")):
             return mark
         parts = []  # the other columns can decide; counting them takes time, so it is done last
         for sample, part in zip(self._samples, self._parts, strict=True):

@@ -33,6 +33,7 @@ from map_reduce.messages import BlockText, TextFormat
 from map_reduce.readers.record_kind import ConvertedText
 from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
 from map_reduce.readers.storage.local import open_file
+from map_reduce.readers.storage.pipes import PEEK_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
@@ -49,6 +50,9 @@ PLACES = 8
 PLACE_BYTES = 1 << 13
 
 PIPE_BYTES = 1 << 16
+
+INFERRED_BYTES = 1 << 19
+"""How much of the beginnings is read to infer types, in all files together."""
 
 _NAMED_KINDS = ("csv", "workbook")
 
@@ -129,56 +133,83 @@ def _tell(session: Session | None, findings: dict[str, str]) -> None:
         tell_recognised(session, first, findings, has_others=bool(others))
 
 
-def sample_files(
-    files: FileInput, *, with_records: bool, place_bytes: int = PLACE_BYTES
-) -> Iterator[FileSample]:
-    """Yield samples of some files, with records from places of about ``place_bytes`` each."""
+def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample]:
+    """Yield samples of some files, from the first to the last."""
     peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
     paths = [path for path in files.paths if path not in files.pipes]
     # A later pipe may have no writer until the first one is read.
     paths += [path for path in files.pipes[:1] if peeks and path not in files.stored]
     count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
+    cells = files.format.rows.cells
+    infers = cells is not None and cells.is_inferred and not cells.is_settled
     for index in range(count):
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
         with suppress(InputError, OSError):  # the job reads the entire file and reports the error
             places = -(-PLACES // count) if with_records else 0
-            yield from _sample_file(files, path, places, place_bytes)
+            yield from _sample_file(files, path, places, INFERRED_BYTES // count if infers else 0)
 
 
 def _sample_file(
-    files: FileInput, path: str, places: int, place_bytes: int
+    files: FileInput, path: str, places: int, inferred_bytes: int
 ) -> Iterator[FileSample]:
+    """Yield the sample of a file. To infer types, ``inferred_bytes`` of its beginning are read, and
+    these can be from several members of an archive."""
     whole = files.stored.get(path)
     if whole is None and path not in files.pipes:
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
     if whole is None:
-        texts = peek_pipe_texts(path, files.format, max(PIPE_BYTES, place_bytes))
+        texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
+        inferred_bytes = min(inferred_bytes, PEEK_BYTES // 2)  # what is seen ends inside a row
     else:
-        texts = read_text_streams(whole, place_bytes)
+        texts = read_text_streams(whole, PLACE_BYTES)
     with closing(texts):
         begun = ((text, block) for text in texts for block in to_blocks((text,)))
         if (beginning := next(begun, None)) is None:
             return
-    text, first = beginning
+        text, first = beginning
+        blocks = _read_on(first, (block for _, block in begun), inferred_bytes)
+    own, *members = blocks.values()
     findings = describe_guesses(first.format)
     if isinstance(text.pieces, ConvertedText):
         findings += text.pieces.findings
-    pieces = [first] if places else []
-    ends, after = line_ends(first.format), first.start + len(first.data)
+    pieces = [*own] if places else []
+    ends, after = line_ends(first.format), own[-1].start + len(own[-1].data)
     is_converted = first.packed or first.format.rows.kind == "items"
     if whole and places and not (is_converted or path in files.stored) and after < whole.end:
-        starts = (whole.end * place // places - place_bytes for place in range(1, places + 1))
+        starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
         with open_file(path) as file:
             for place in starts:  # they do not overlap, so that no cell counts twice
                 start = max(after - 4, place, 0) // 4 * 4
-                data = file.read_at(start, min(place_bytes + 4, whole.end - start))
+                data = file.read_at(start, min(PLACE_BYTES + 4, whole.end - start))
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 skipped = after - start if start <= after else ends.first(data)
                 pieces.append(replace(first, data=data[skipped:end]))
                 after = max(after, start + end)
+    if inferred_bytes:  # a place that begins inside a cell would make text of other columns
+        pieces[len(own) :] = [piece for piece in pieces[len(own) :] if not _has_open_quotes(piece)]
     records = [record for piece in pieces for record in _read_records(piece)]
     yield FileSample(first.path, first.format, records, findings)
+    for member in members:
+        records = [record for block in member for record in _read_records(block)]
+        yield FileSample(member[0].path, member[0].format, records, [])
+
+
+def _read_on(
+    first: TextBlock, rest: Iterator[TextBlock], size_bytes: int
+) -> dict[str, list[TextBlock]]:
+    """Return the blocks by their paths, from the first one on until they have this size."""
+    blocks, left = {first.path: [first]}, size_bytes - len(first.data)
+    with suppress(InputError):  # the job reports it
+        while left > 0 and len(blocks) < FILES_MAX and (block := next(rest, None)):
+            blocks.setdefault(block.path, []).append(block)
+            left -= len(block.data)
+    return blocks
+
+
+def _has_open_quotes(block: TextBlock) -> bool:
+    lines = line_ends(block.format).lines(block.data)
+    return block.format.rows.quoted and any(line.count(b'"') % 2 for line in lines)
 
 
 def _read_records(block: TextBlock) -> list[Any]:
