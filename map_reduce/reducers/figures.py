@@ -17,24 +17,22 @@ Pickles of jobs and of map outputs name the classes of this module.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 
 from map_reduce.reducers.batching import in_batches
-from map_reduce.reducers.deviation import STDEV
-from map_reduce.reducers.quantiles import Quantile
 from map_reduce.reducers.ready_made import (
     COUNT,
     COUNT_DISTINCT,
-    MEAN,
-    SUM,
     Part,
     Reducer,
     SeveralValues,
     _CountPart,
 )
 
-ROWS_PER_PART = 128
+ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
+"""For parts that are not merged. Fewer rows are sent faster as they are."""
 
 NO_ROW = None
 """A value that stands for no row. It makes a group exist."""
@@ -64,7 +62,7 @@ class _FiguresPart(Part):
     """A list of values, or of combined values, for each figure."""
 
 
-class Figures(Reducer):
+class FiguresReducer(Reducer):
     """Returns a dict with the result of each figure."""
 
     def __init__(self, figures: tuple[Figure, ...]) -> None:
@@ -78,7 +76,7 @@ class Figures(Reducer):
         return f"the figures {', '.join(figure.name for figure in self.figures)}"
 
     def __reduce__(self) -> Any:
-        return Figures, (self.figures,)
+        return FiguresReducer, (self.figures,)
 
     @property
     def calls_functions(self) -> bool:
@@ -91,13 +89,10 @@ class Figures(Reducer):
             for number, figure in enumerate(self.figures)
         }
 
-    def _values_for(self, number: int, values: list[Any]) -> list[Any]:
+    def _values_for(self, number: int, values: Any) -> list[Any]:
         """Return a new list with the values of one figure. It is on disk if these are."""
         if type(values) is not list:
-            on_disk = values.copy()
-            on_disk.clear()
-            for batch in in_batches(values, ROWS_PER_PART):
-                on_disk.extend(self._values_for(number, batch))
+            on_disk: list[Any] = values.convert(partial(self._values_for, number))
             return on_disk
         _, _, position, skips_none, _ = self.figures[number]
         own: list[Any] = []
@@ -120,10 +115,9 @@ class Figures(Reducer):
             return self._make_part(key, list(values))
         parts = SeveralValues()
         for kind, run in groupby(values, type):
-            if kind is tuple:
-                parts += [self._make_part(key, rows) for rows in in_batches(run, ROWS_PER_PART)]
-            else:
-                parts += run
+            for some in in_batches(run, ROWS_PER_PART_MAX):
+                is_worth_it = kind is tuple and len(some) >= ROWS_PER_PART_MIN
+                parts += [self._make_part(key, some)] if is_worth_it else some
         return parts
 
     def _make_part(self, key: Any, values: list[Any]) -> _FiguresPart:
@@ -155,11 +149,9 @@ def _compute(figure: Figure, key: Any, values: list[Any]) -> Any:
 
 def _advise(figure: Figure, problem: str) -> str:
     """Return what to write if a reducer has refused a value."""
-    if figure.reducer not in (SUM, MEAN, STDEV) and not isinstance(figure.reducer, Quantile):
-        return ""
-    if ", of type str," in problem:
+    if "of type str" in problem and "make it a number" in problem:
         column = f'"{figure.column}"' if figure.column else "…"
         return f". Cells of CSV are text unless you give types: Csv(…, types={{{column}: float}})"
-    if ", of type dict," in problem and not figure.skips_none:
-        return f'. Name its column: {figure.name}=("column", {figure.reducer!r})'
+    if "of type dict" in problem and not figure.skips_none:
+        return f'. It gets whole rows; name a column: {figure.name}=("column", {figure.reducer!r})'
     return ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from statistics import median
 from typing import Any, NamedTuple
 
 from map_reduce import counter, reducers
@@ -218,6 +219,57 @@ class _Drawer:
         pipeline = case.pipeline.sort(self.counted(key), reverse=reverse)
         items = sorted(case.items, key=list_key, reverse=reverse)
         return self.then(case, pipeline, items)._replace(is_ordered=True)
+
+    def step_sort_in_directions(self, case):
+        directions = [self.random.random() < 0.5 for _ in range(2)]
+        by_function = self.random.random() < 0.5
+        pipeline = case.pipeline.sort(self.counted(tuple) if by_function else [0, 1], directions)
+        signs = [-1 if reverse else 1 for reverse in directions]
+
+        def signed(item):
+            return *(signs[0] * part for part in none_first(item)), signs[1] * item[1]
+
+        items, calls = sorted(case.items, key=signed), len(case.items) * by_function
+        return self.then(case, pipeline, items, calls=calls)._replace(is_ordered=True)
+
+    def step_select_and_assign(self, case):
+        rows = case.pipeline.select(key=0, number=self.counted(lambda item: item[1] + 1))
+        rows = rows.assign(number=self.counted(lambda row: 2 * row["number"]), copy="number")
+        pipeline = rows.select("key", "copy").map(lambda row: tuple(row.values()))
+        items = [(key, 2 * number + 2) for key, number in case.items]
+        return self.then(case, pipeline, items, calls=2 * len(items))
+
+    def step_aggregate(self, case):
+        def odd(item):
+            return item[1] if item[1] % 2 else None
+
+        fold = digest if case.is_ordered else unordered_digest
+        choices = {  # each figure, and its result for the numbers of a group and for the odd ones
+            "rows": (reducers.count, lambda numbers, odds: len(numbers)),
+            "odds": ((odd, reducers.count), lambda numbers, odds: len(odds)),
+            "total": ((odd, reducers.sum), lambda numbers, odds: sum(odds) if odds else None),
+            "most": ((1, reducers.max), lambda numbers, odds: max(numbers, default=None)),
+            "median": ((odd, reducers.median), lambda _, odds: median(odds) if odds else None),
+            "own": (
+                lambda key, items: fold(number for _, number in items),
+                lambda numbers, odds: fold(numbers) if numbers else None,
+            ),
+        }
+        names = self.random.sample(list(choices), self.random.randint(1, 4))
+        has_key = self.random.random() < 0.7
+
+        def as_pair(row):
+            return row.get("key"), digest(-1 if row[name] is None else row[name] for name in names)
+
+        def as_row(key, numbers):
+            odds = [number for number in numbers if number % 2]
+            return {"key": key} | {name: choices[name][1](numbers, odds) for name in names}
+
+        figures = {name: choices[name][0] for name in names}
+        rows = case.pipeline.aggregate(self.counted(key_of) if has_key else None, **figures)
+        groups = group(case.items) if has_key else {None: [number for _, number in case.items]}
+        items = [as_pair(as_row(*each)) for each in groups.items()]
+        return self.then(case, rows.map(as_pair), items, False, len(case.items) * has_key)
 
     def step_join(self, case):
         left, right = self.random.sample((case, self.other()), 2)

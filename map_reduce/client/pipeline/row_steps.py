@@ -28,7 +28,7 @@ from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.rows import Source
 from map_reduce.reducers.dicts import check_reducer
-from map_reduce.reducers.figures import NO_ROW, Figure, Figures
+from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer
 
 _FIGURE = 'total=("amount", reducers.sum)'
 
@@ -75,12 +75,14 @@ def aggregate(
 
     name, place = name_call("aggregate", key_names or None), find_user_line()
     last = as_rows(last, (*_as_tuple(key), *sources), open_source)
-    last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
+    last = _map(f"values for {name}", last, rows.KeyAndValues(key, tuple(sources)))
     if key == ():
-        no_row = steps.ReadStep(name, place, (), (open_source([((), NO_ROW)]),))
-        last = steps.ConcatStep(name, place, (last, no_row))
-    last = steps.ReduceStep(name, place, (last,), Figures(figures), None)
-    return _map(name, last, rows.GroupAsRow(key_names))
+        source = open_source([((), NO_ROW)])
+        source.name = "an empty group"
+        empty = steps.ReadStep(f"read({source.name})", place, (), (source,))
+        last = steps.ConcatStep("concat()", place, (last, empty))
+    last = steps.ReduceStep(name, place, (last,), FiguresReducer(figures), None)
+    return _map(f"rows of {name}", last, rows.GroupAsRow(key_names))
 
 
 def sort(
@@ -103,12 +105,13 @@ def sort(
         last = as_rows(last, key, open_source)
     else:
         columns = tuple(range(len(directions)))
-        last = _map(name, last, rows.KeyBeforeItem(key, len(directions)))
+        last = _map(f"keys for {name}", last, rows.KeyBeforeItem(key, len(directions)))
     pairs = zip(columns, map(bool, directions), strict=True)
     runs = [(way, [column for column, _ in run]) for way, run in groupby(pairs, lambda p: p[1])]
     for reverse, run in reversed(runs):
-        last = steps.SortStep(name, place, (last,), tuple(run) if run[1:] else run[0], reverse)
-    return last if has_columns else _map(name, last, rows.without_key)
+        own_name = f"{name} {name_call('by', tuple(run))}" if runs[1:] else name
+        last = steps.SortStep(own_name, place, (last,), tuple(run) if run[1:] else run[0], reverse)
+    return last if has_columns else _map(f"items of {name}", last, rows.without_key)
 
 
 def _map(name: str, last: steps.Step, function: Callable[[Any], Any]) -> steps.Step:

@@ -547,6 +547,14 @@ class DiskValues:
                 version.copy_from(source)
         self._set(ordered._runs)
 
+    def convert(self, function: Callable[[list[Any]], list[Any]]) -> DiskValues:
+        """Return a new list on disk, with copies of what ``function`` returns for some values at a
+        time. It must neither change nor keep them."""
+        converted = DiskValuesBuilder(self._file.sibling())
+        for chunk in self._lists(read=self._file.cache.peek):
+            converted.extend(function(chunk))
+        return converted.view()
+
     def _versions(self) -> set[ValuesVersion]:
         return {run.pieces.version for run in self._runs if isinstance(run, _FileRange)}
 

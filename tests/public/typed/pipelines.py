@@ -77,6 +77,10 @@ def steps(texts: Pipeline[str], numbers: Pipeline[int], rows: Pipeline[Row]) -> 
     assert_type(texts.concat(numbers), Pipeline[str | int])
     assert_type(texts.group_by(length), Pipeline[tuple[int, list[str]]])
     assert_type(rows.group_by(["a", "b"]), Pipeline[tuple[Any, list[Row]]])
+    assert_type(texts.select(size=length).assign(half=lambda row: row["size"] / 2), Pipeline[Row])
+    assert_type(texts.aggregate(length, n=reducers.count, m=(length, mean)), Pipeline[Row])
+    assert_type(rows.aggregate({"a": "b"}, total=("c", reducers.sum)), Pipeline[Row])
+    assert_type(rows.select("a", b="c").sort(["a", "b"], [True, False]), Pipeline[Row])
     assert_type(texts.count_by(), Pipeline[tuple[str, int]])
     assert_type(texts.count_by(length), Pipeline[tuple[int, int]])
     pairs = texts.map(lambda text: (text, len(text)))
@@ -130,6 +134,7 @@ def mistakes(texts: Pipeline[str], numbers: Pipeline[int]) -> None:
     texts.count_by(halve)  # wrong
     texts.distinct(halve)  # wrong
     texts.sort(halve)  # wrong
+    texts.select(half=halve)  # wrong
     texts.top(1, key=halve)  # wrong
     texts.reduce_by_key(mean)  # wrong
     texts.count_by().reduce_by_key(longest)  # wrong

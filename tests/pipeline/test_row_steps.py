@@ -1,0 +1,233 @@
+"""``select``, ``assign``, ``aggregate``, and ``sort`` with a direction for each column."""
+
+import math
+import random
+import threading
+from datetime import date
+from decimal import Decimal
+
+import pytest
+
+from map_reduce import Cache, Options, reducers
+from map_reduce.errors import ConfigError, FunctionError, MapError, ReduceError
+from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
+from map_reduce.execution.shuffle.value_file import ValueFile
+from map_reduce.reducers.figures import NO_ROW, ROWS_PER_PART_MAX, Figure, FiguresReducer
+from map_reduce.reducers.ready_made import SeveralValues
+
+SALES = [
+    {"city": "Rome", "year": 2025, "amount": 5},
+    {"city": "Oslo", "year": 2026, "amount": None},
+    {"city": "Rome", "year": 2026, "amount": 8},
+    {"city": "Rome", "year": 2026, "amount": None},
+]
+
+
+@pytest.fixture
+def table(tmp_path):
+    path = tmp_path / "sales.csv"
+    path.write_text("city,amount\nRome,5\nOslo,7\nRome,3\n")
+    return path
+
+
+def test_select_finds_columns_as_keys_do(read):
+    pair = ({"id": 1, "user": {"name": "Ann"}}, {"city": "Rome"})
+    selected = read([pair]).select("city", "id", name="user.name", right=1).collect()
+    assert [list(row.items()) for row in selected] == [
+        [("city", "Rome"), ("id", 1), ("name", "Ann"), ("right", {"city": "Rome"})]
+    ]
+    assert read([pair]).select("city", "id").collect() == [{"city": "Rome", "id": 1}]
+
+
+def test_assign_sees_earlier_columns_and_changes_no_row(read):
+    def twice(_):
+        row = {"a": 1, "b": 2}
+        return [row, row]
+
+    rows = read([0]).flat_map(twice).assign(a=lambda row: row["a"] + 1, self="a").collect()
+    assert [list(row.items()) for row in rows] == [[("a", 2), ("b", 2), ("self", 2)]] * 2
+
+
+def test_assign_refuses_items_that_are_not_dicts(read):
+    with pytest.raises(MapError, match=r"(?s)merge=True.*assign\('a'\) at test_row_") as raised:
+        read([({}, {})]).assign(a=len).collect()
+    assert "two arguments" not in str(raised.value)
+
+
+def test_names_make_a_table_of_a_path(read, table):
+    sales = read(table)
+    assert sales.select("city").take(1) == [{"city": "Rome"}]
+    assert sales.assign(a="city", b="a").take(1)[0]["b"] == "Rome"
+    assert sales.aggregate(n=("city", reducers.count_distinct)).collect() == [{"n": 2}]
+    assert sales.sort(["city", "amount"], [True, False]).take(1) == [
+        {"city": "Rome", "amount": "3"}
+    ]
+
+
+def test_figures_get_the_rows_or_the_values_that_are_not_none(read):
+    groups = read(SALES).aggregate(
+        "city",
+        rows=reducers.count,
+        paid=("amount", reducers.count),
+        total=("amount", reducers.sum),
+        median=("amount", reducers.median),
+        years=lambda city, rows: (row["year"] for row in rows),
+        own=("amount", lambda city, amounts: (city, amounts)),
+    )
+    assert [list(row.values()) for row in groups.sort("city").collect()] == [
+        ["Oslo", 1, 0, None, None, [2026], None],
+        ["Rome", 3, 2, 13, 6.5, [2025, 2026, 2026], ("Rome", [5, 8])],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("by", "row"),
+    [
+        (["year", "city"], {"year": 2025, "city": "Rome"}),
+        (["city"], {"city": "Rome"}),
+        (lambda sale: sale["year"], {"key": 2025}),
+        ({"place": "city", "size": len}, {"place": "Rome", "size": 3}),
+    ],
+)
+def test_the_columns_of_the_key(read, by, row):
+    assert read(SALES[:1] * 2).aggregate(by).collect() == [row]
+
+
+def test_without_a_key_there_is_one_row_for_no_input(read):
+    figures = {
+        "rows": reducers.count,
+        "different": ("a", reducers.count_distinct),
+        "total": ("a", reducers.sum),
+        "own": lambda key, rows: 1 / 0,
+    }
+    expected = {"rows": 0, "different": 0, "total": None, "own": None}
+    assert read([]).aggregate(**figures).collect() == [expected]
+    assert read([]).aggregate("a", **figures).collect() == []
+
+
+@pytest.mark.parametrize("reducer", [reducers.sum, reducers.median])
+def test_text_fails_with_the_types_to_write(read, table, reducer):
+    with pytest.raises(ReduceError, match=r"""figure 'x'.*types=\{"amount": float\}"""):
+        read(table).aggregate(x=("amount", reducer)).collect()
+
+
+def test_a_count_sends_no_rows(read):
+    rows = read(range(3)).map(lambda n: {"n": n, "no pickle": threading.Lock()})
+    totals = rows.aggregate(rows=reducers.count, median=("n", reducers.median))
+    assert totals.collect() == [{"rows": 3, "median": 1}]
+
+
+def make_reducer(*parts):
+    """Each reducer gets the only value of each row."""
+    figures = (Figure(str(at), part, 0, True, "") for at, part in enumerate(parts))
+    return FiguresReducer((Figure("rows", reducers.count, None, False, ""), *figures))
+
+
+COMBINING = (reducers.sum, reducers.mean, reducers.stdev, reducers.first, reducers.last)
+COMBINING += (reducers.min, reducers.top(3), reducers.distinct)
+
+
+@pytest.mark.parametrize("parts", [COMBINING, (*COMBINING, reducers.median, reducers.collect)])
+@pytest.mark.parametrize("kind", [float, Decimal])
+def test_figures_do_not_depend_on_how_values_are_combined(parts, kind):
+    draw, reducer = random.Random(1), make_reducer(*parts)
+    numbers = [kind(draw.randrange(99)) / 10 if draw.random() < 0.7 else None for _ in range(600)]
+    present = [number for number in numbers if number is not None]
+    expected = [600, *(part("key", present) for part in parts)]
+    values = [*zip(numbers), NO_ROW]
+    for _ in range(20):
+        assert list(reducer("key", values).values()) == expected
+        start = draw.randrange(len(values))
+        cut = slice(start, start + draw.choice((1, 3, 20, 200)))
+        combined = reducer.combine("key", values[cut])
+        values[cut] = combined if type(combined) is SeveralValues else [combined]
+
+
+def test_a_sum_beside_a_median_is_combined_in_parts_of_bounded_size():
+    reducer = make_reducer(reducers.sum, reducers.median)
+    parts = reducer.combine("key", reducer.combine("key", [(1,)] * 20 * ROWS_PER_PART_MAX))
+    assert [list(map(len, part.content)) for part in parts] == [[1, 1, ROWS_PER_PART_MAX]] * 20
+
+
+def test_values_on_disk_stay_there(tmp_path):
+    file = ValueFile(tmp_path)
+    values = DiskValuesBuilder(file)
+    values.extend(({"n": n},) for n in range(20_000))
+
+    def add(key, rows):
+        return type(rows) is not list, sum(row["n"] for row in rows)
+
+    assert make_reducer(add)("key", values.view()) == {"rows": 20_000, "0": (True, 199_990_000)}
+    assert not file.cache.flush(), "rows are kept in memory"
+
+
+def test_a_seed_reaches_columns_and_figures(read):
+    rows = read(SALES, options=Options(seed=1)).assign(drawn=lambda row: random.random())
+    totals = rows.aggregate(sum=("drawn", reducers.sum), own=lambda key, rows: random.random())
+    assert totals.collect() == totals.collect()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cache", [True, Cache(version="1")])
+def test_the_cache_tells_arguments_apart(read, calls, table, cache):
+    def run(function, name, reducer):
+        rows = read(table, options=Options(cache=cache)).select("city", x=function)
+        return rows.aggregate(**{name: ("x", reducer)}).collect()
+
+    amount = calls.noting("amount", lambda row: int(row["amount"]))
+    assert run(amount, "a", reducers.sum) == run(amount, "a", reducers.sum) == [{"a": 15}]
+    assert calls.count("amount") == 3
+    assert run(amount, "a", reducers.max) == [{"a": 7}]
+    assert run(amount, "b", reducers.max) == [{"b": 7}]
+    assert run(len, "b", reducers.max) == [{"b": 2}]
+
+
+@pytest.mark.parametrize("seed", [None, 1])
+def test_each_column_has_its_direction(read, seed):
+    early, late = date(2025, 1, 1), date(2026, 1, 1)
+    ordered = [
+        ("b", early, math.inf, 1),
+        ("ab", None, 0, 2),
+        ("ab", early, math.nan, 3),
+        ("ab", early, 2, 5),
+        ("ab", early, 2, 4),
+        ("ab", early, None, 6),
+        ("ab", late, 9, 7),
+        (None, early, 0, 8),
+    ]
+    items = read([ordered[at] for at in (7, 3, 5, 0, 4, 6, 2, 1)], options=Options(seed=seed))
+    numbers = [item[3] for item in ordered]
+    by_columns = items.sort([0, 1, 2], reverse=[True, False, True])
+    assert [item[3] for item in by_columns.take(5)] == numbers[:5]
+    by_function = items.sort(lambda item: item[:3], reverse=(True, False, True))
+    assert [item[3] for item in by_function.collect()] == numbers
+
+
+def test_a_key_of_another_length_than_the_directions(read):
+    with pytest.raises(MapError, match="must be a tuple of 2 values, not 'ab'"):
+        read(["ab"]).sort(str, reverse=[True, False]).collect()
+
+
+@pytest.mark.parametrize(
+    ("step", "message"),
+    [
+        (lambda rows: rows.select(), "at least one column"),
+        (lambda rows: rows.select(["a", "b"]), r"select\(\*names\)"),
+        (lambda rows: rows.select("a", a=len), "two columns the name 'a'"),
+        (lambda rows: rows.assign(), "at least one column"),
+        (lambda rows: rows.assign(year=2026), "lambda row: 2026"),
+        (lambda rows: rows.aggregate(), "a key or a figure"),
+        (lambda rows: rows.aggregate("a", a=reducers.count), "two columns the name 'a'"),
+        (lambda rows: rows.aggregate(by=("a", reducers.sum)), "a name other than by"),
+        (lambda rows: rows.aggregate(["a", len]), "needs a name for its column"),
+        (lambda rows: rows.aggregate(x=(reducers.sum, "a")), "a column and then a reducer"),
+        (lambda rows: rows.aggregate(x=("a", sum)), "write reducers.sum"),
+        (lambda rows: rows.aggregate(x=("a", "sum")), "such as reducers.sum"),
+        (lambda rows: rows.sort(["a", "b"], reverse=[True]), "one direction for each column"),
+        (lambda rows: rows.sort("a", reverse=[True, False]), "one direction for each column"),
+        (lambda rows: rows.sort(["a"], reverse=["desc"]), "it can be True, False"),
+    ],
+)
+def test_arguments_are_checked_at_once(read, step, message):
+    with pytest.raises((ConfigError, FunctionError), match=message):
+        step(read(SALES))
