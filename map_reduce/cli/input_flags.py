@@ -22,6 +22,8 @@ INPUT_FLAGS = (
     "sheet",
     "array",
     "members",
+    "types",
+    "missing",
 )
 
 _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
@@ -47,13 +49,34 @@ def files_from_flags(
         arguments["separator"] = re.sub(
             r"\\[nt0]", lambda escape: _ESCAPED[escape[0]], arguments["separator"]
         )
-    if "header" in arguments:
-        arguments["header"] = [name.strip() for name in arguments["header"].split(",")]
+    for flag in arguments.keys() & {"header", "missing"}:
+        arguments[flag] = [text.strip() for text in arguments[flag].split(",")]
+    if arguments.get("types", "infer") != "infer":
+        arguments["types"] = _parse_types(arguments["types"])
     if unknown := arguments.keys() - inspect.signature(INPUT_FORMATS[format]).parameters.keys():
         flag = min(unknown).replace("_", "-")
         raise ConfigError(f"--{flag} is not for --input-format {format}")
+    if "missing" in arguments and "types" not in arguments:
+        raise ConfigError("--missing is for columns with a type; add --types infer")
     if format == "bytes":
         arguments["binary"] = True
     if format not in ("parquet", "excel") and encoding is not None:
         arguments["encoding"] = encoding
     return INPUT_FORMATS[format](*paths, **arguments)
+
+
+def _parse_types(text: str) -> dict[str, type]:
+    from datetime import date, datetime  # both late: few commands name types
+    from decimal import Decimal
+
+    known = {one.__name__.lower(): one for one in (int, float, Decimal, bool, date, datetime, str)}
+    types: dict[str, type] = {}
+    for part in text.split(","):
+        name, _, kind = (word.strip() for word in part.rpartition("="))
+        if not name or kind.lower() not in known:
+            raise ConfigError(
+                f"--types has {part!r}; write infer, or columns with their types, as in "
+                f"amount=float,day=date. The types are {', '.join(known)}"
+            )
+        types[name] = known[kind.lower()]
+    return types

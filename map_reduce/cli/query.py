@@ -1,7 +1,8 @@
 """Translates the flags of ``map-reduce run`` into the steps of a pipeline.
 
 The steps are always in this order: ``--where``, then ``--map`` or ``--key`` and ``--value``, then
-``--reduce``, then ``--sort``.
+``--reduce``, then ``--sort``. Fields become ``maps.fields`` and ``reduce_by_key``, which work on
+whole columns. The keys of the cache depend on these steps, so other steps would lose its entries.
 """
 
 from __future__ import annotations
@@ -268,25 +269,23 @@ class Query:
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
-        convert = self._choose_conversion() if self._has_values_as_text else None
-        counts = [name for name, part in self._reducers.items() if part in _COUNTING]
-        wrapped: dict[str, Any] = {}
-        if convert:
+        reduce, combine = self._reduce, self.functions.get("combine")
+        if not self._has_values_as_text:
+            return pairs.reduce_by_key(reduce, combine)
+        if convert := self._choose_conversion():
             keeps_text = reducers.count_distinct in self._reducers.values()
             text_reducer = next(iter(self._text_reducers), "")
             with_number = steps.WithNumber(convert, self._counter_name, text_reducer, keeps_text)
-            pairs = pairs.flat_map(with_number)
-            if keeps_text:
-                wrapped = {
-                    name: steps.OfHalf(part, int(part is reducers.count_distinct))
-                    for name, part in self._reducers.items()
-                }
-        elif self._has_values_as_text and (self._map or self._value):
-            for name in counts:
-                counter_name = self._counter_name if name == counts[0] else ""
-                wrapped[name] = steps.CountOfPresent(self._reducers[name], counter_name)
-        results = pairs.reduce_by_key(self._reduce_with(wrapped), self.functions.get("combine"))
-        only_counts = wrapped and len(counts) == len(self._reducers)
+            reduce = _figures_of_numbers_and_texts(self._reducers) if keeps_text else reduce
+            return pairs.flat_map(with_number).reduce_by_key(reduce, combine)
+        has_values = self._map or self._value
+        counts = [name for name, part in self._reducers.items() if has_values and part in _COUNTING]
+        wrapped = {
+            name: steps.CountOfPresent(self._reducers[name], "" if at else self._counter_name)
+            for at, name in enumerate(counts)
+        }
+        results = pairs.reduce_by_key(self._reduce_with(wrapped), combine)
+        only_counts = len(counts) == len(self._reducers)
         return results.filter(steps.has_values) if only_counts and not self._is_total else results
 
     def _reduce_with(self, wrapped: Mapping[str, Any]) -> Any:
@@ -427,6 +426,18 @@ def _compares(reducer: Any) -> bool:
     if isinstance(reducer, reducers.Reducer):
         return reducer.name.partition("(")[0] in _COMPARING
     return isinstance(reducer, Inline) and not reducer.names.isdisjoint(_COMPARING)
+
+
+def _figures_of_numbers_and_texts(parts: Mapping[str, Any]) -> reducers.Reducer:
+    """Return the reducer of ``aggregate`` for (number, text); ``count_distinct`` gets the texts."""
+    from map_reduce.reducers.figures import Figure, Figures  # late: few commands need it
+
+    return Figures(
+        tuple(
+            Figure(name, part, int(part is reducers.count_distinct), False, "")
+            for name, part in parts.items()
+        )
+    )
 
 
 def _half(function: Any, half: int) -> Function:

@@ -13,7 +13,7 @@ from map_reduce.cli.text_checks import MISSING, ZERO_PADDED, TextChecks
 from map_reduce.counters import counter, origin
 from map_reduce.errors import shown
 from map_reduce.reducers import Reducer
-from map_reduce.reducers.batching import LazyValues, as_list, in_batches
+from map_reduce.reducers.batching import as_list, in_batches
 from map_reduce.util.user_warnings import warn
 
 NO_KEY = ()
@@ -165,7 +165,7 @@ class WithNumber:
     Attributes:
         counter_name: of the counter of missing values.
         text_reducer: a reducer that would get the unchanged values if it were alone.
-        keeps_text: whether the value is the number together with its text, for :class:`OfHalf`.
+        keeps_text: whether the value is a tuple of the number and its text.
     """
 
     convert: Callable[[Any], Any]
@@ -220,27 +220,6 @@ class CountOfPresent(Reducer):
 def has_values(pair: Any) -> bool:
     """Return whether the counts of a key show a value that is not missing."""
     return any(pair[1].values()) if isinstance(pair[1], dict) else bool(pair[1])
-
-
-class OfHalf(Reducer):
-    """One of several reducers, which gets the number (0) or the text (1) of each value."""
-
-    def __init__(self, reducer: Any, half: int) -> None:
-        super().__init__(repr(reducer))
-        self._reducer, self._half = reducer, half
-        self.combines = isinstance(reducer, Reducer) and reducer.combines
-
-    def __reduce__(self) -> Any:
-        return OfHalf, (self._reducer, self._half)
-
-    def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        both = as_list(values)
-        own = LazyValues(lambda: (value[self._half] for value in both), len(both))
-        is_lazy = type(both) is not list and isinstance(self._reducer, Reducer)
-        return self._reducer(key, own if is_lazy else list(own))
-
-    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        return (self._reducer.combine(key, [value[self._half] for value in values]),) * 2
 
 
 class RankingOfTexts(Reducer):

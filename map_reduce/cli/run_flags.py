@@ -161,6 +161,18 @@ def _add_input(add: Any) -> None:
         help="names for the columns of CSV input, such as city,amount",
     )
     add(
+        "--types",
+        action=StoreOnce,
+        metavar="infer|NAME=TYPE",
+        help="the types of columns of CSV, such as amount=decimal,day=date",
+    )
+    add(
+        "--missing",
+        action=StoreOnce,
+        metavar="TEXTS",
+        help="further texts for a missing value in columns with a type, such as N/A,-999",
+    )
+    add(
         "--skip-lines",
         action=StoreOnce,
         type=int,

@@ -48,7 +48,7 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
     """Return the input. Raises ConfigError if a flag does not belong to its format."""
     paths = ["/dev/stdin" if path == "-" else path for path in options.files]
     flags = {name: getattr(options, name) for name in INPUT_FLAGS}
-    format = options.input_format or "lines"
+    format = options.input_format or ("lines" if options.types is None else "csv")
     if options.input_format is None and (query.names_columns or _shows_table(options, query)):
         from map_reduce.client.inputs.recognition.tables import (
             as_table,  # late: lines do not need it

@@ -15,6 +15,7 @@ def _files(tmp_path, monkeypatch):
     Path("units.csv").write_text('city,"Price ($, net)",km/h,2023-24\nA,10,1,7\nA,5,1,8\n')
     Path("months.csv").write_text("month,n\n10,9\n2,100\n2,N/A\n10,?\n1,3\n")
     Path("calls.jsonl").write_text('{"ms": 30, "user": {"id": 1}}\n{"ms": 9, "user": {}}\n{}\n')
+    Path("days.csv").write_text("day,n\n2026-01-02,0.10\n2026-02-03,0.20\n2026-03-04,\n")
     Path("formulas.csv").write_text("=k,n\n=1+1,-4\na;=2,-inf\n")
 
 
@@ -29,6 +30,12 @@ def _files(tmp_path, monkeypatch):
             "1\t3\n2\t100\n10\t9\n",
         ),
         ("months.csv --key 'str(row[\"month\"])' --sort", "1\n10\n10\n2\n2\n"),
+        ("months.csv --types infer --missing 'N/A,?' --head 1 --json", '{"month": 10, "n": 9}\n'),
+        (
+            "days.csv --types day=date,n=Decimal -g 'row[\"day\"].year' --value n --reduce sum",
+            "2026\t0.30\n",
+        ),
+        ("days.csv --types n=float --value n --reduce count,max", "2\t0.2\n"),
         ("calls.jsonl --where 'row.get(\"ms\") > 15' --reduce count", "1\n"),
     ],
 )
@@ -48,6 +55,18 @@ def test_answers(shell, arguments, expected):
 )
 def test_errors_say_what_to_write(shell, arguments, says):
     assert says in shell(arguments, 1)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        ("days.csv --types n=money", "The types are int, "),
+        ("days.csv --missing x --key n", "add --types infer"),
+        ("calls.jsonl --input-format jsonl --types infer", "not for --input-format jsonl"),
+    ],
+)
+def test_refusals(shell, arguments, says):
+    assert says in shell(arguments, 2)
 
 
 def test_numerals_are_in_the_order_of_their_values_among_other_texts():
