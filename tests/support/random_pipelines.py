@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from importlib.util import find_spec
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -16,6 +17,8 @@ from map_reduce import counter, reducers
 STEPS_MAX = 8
 ITEMS_MAX = 4000
 JOINS = ("inner", "left", "right", "outer", "semi", "anti")
+FORMATS = (None, "arrow", None, "arrow", "pandas", "arrow", "polars")
+"""Those of batches, by the seed. Workers take long to import the last two libraries."""
 
 
 class Case(NamedTuple):
@@ -102,6 +105,8 @@ class _Drawer:
     def __init__(self, server, seed, sizes):
         self.server, self.sizes = server, sizes
         self.random = random.Random(seed)
+        format = FORMATS[seed % len(FORMATS)]
+        self.format = format if all(map(find_spec, ("pyarrow", "pandas", "polars"))) else None
         self.cases = []
         self.name = ""
 
@@ -169,7 +174,18 @@ class _Drawer:
             return [(key, number + 1) for key, number in batch]
 
         items = [(key, number + 1) for key, number in case.items]
-        return self.then(case, case.pipeline.map_batches(shift, size=size), items)
+        if self.format is None:
+            return self.then(case, case.pipeline.map_batches(shift, size=size), items)
+
+        def shift_frame(frame):
+            import pyarrow as pa
+
+            pairs = shift([(row["key"], row["value"]) for row in pa.table(frame).to_pylist()])
+            return pa.Table.from_pylist([{"key": key, "value": number} for key, number in pairs])
+
+        shifted = case.pipeline.map_batches(shift_frame, size, format=self.format)
+        rows = shifted.map_batches(lambda frame: frame, 50, format=self.format)
+        return self.then(case, rows.map(lambda row: (row["key"], row["value"])), items)
 
     def step_sample(self, case):
         fraction = self.random.choice((0, 1, 1, 1))

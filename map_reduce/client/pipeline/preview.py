@@ -30,6 +30,7 @@ from map_reduce.client.inputs.recognition import table_warnings
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.job_warnings import list_warnings
+from map_reduce.client.pipeline.frames import with_record_batches
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.recognition import recognise_feed
@@ -176,7 +177,7 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
-                feed, data = recognise_feed(self._runner.session, feed, data)
+                feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled
                         self._tell_guesses(pieces)
