@@ -263,6 +263,35 @@ class Pipeline(Actions[T_co]):
         kind = plan.MapBatches if format is None else plan.MapFrames
         return self._apply(name, kind(function, size))
 
+    def select(self, /, *names: str, **columns: Column[T_co]) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict with only these columns.
+
+        >>> sales = server.read([{"id": 1, "city": "Rome", "cents": 250}])
+        >>> sales.select("id", place="city", amount=lambda sale: sale["cents"] / 100).collect()
+        [{'id': 1, 'place': 'Rome', 'amount': 2.5}]
+
+        Args:
+            names: the columns that keep their names.
+            columns: for each new column, a function of the row, or the column that it renames.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.select, names, columns)
+
+    def assign(self, /, **columns: Callable[[Any], Any] | str) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict with all its columns and these.
+
+        >>> server.read([{"cents": 250}]).assign(amount=lambda sale: sale["cents"] / 100).collect()
+        [{'cents': 250, 'amount': 2.5}]
+
+        Args:
+            columns: for each column, a function of the row, or the column that it copies. It sees
+                the columns that are assigned before it, and replaces a column of the same name.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.assign, columns)
+
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.
 
