@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.fetch import ResultPairs, saved_format
-from map_reduce.errors import JobError, UserCodeError
+from map_reduce.errors import ConfigError, JobError, UserCodeError
 from map_reduce.messages import JobStatus, parts_to_splits
 from map_reduce.pickling.broadcast import Broadcast
 
@@ -146,6 +146,8 @@ class JobHandle(JobControl, Generic[K, V]):
         by: Callable[[K], Any] | None = None,
         header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
+        mode: Literal["error", "overwrite", "append"] = "error",
+        single_file: bool = False,
     ) -> list[Any]:
         """Wait for the end, and write the results into files ``part-00000…`` of a folder.
 
@@ -163,13 +165,15 @@ class JobHandle(JobControl, Generic[K, V]):
                 without that; "lines", each value a line, or a list of lines, without keys;
                 "parquet", with columns as of :meth:`to_arrow`; "pickle", lists of (key, value)
                 pairs, one after another until the file ends. All except "parquet" can be
-                compressed, as in "csv.gz" or "csv.zst".
+                compressed, as in "csv.gz" or "csv.zst". Without it, an ending of ``folder`` such as
+                ".parquet" decides.
             by: returns the name of the file for the result of a key, instead of ``part-00000…``:
                 ``by=str`` makes a file for each key.
             header: whether each CSV file begins with the names of its columns, or a list of other
                 names. By default it does if keys or values are dicts or dataclasses. With a header,
                 the default format is "csv".
             storage_options: for the file system of fsspec, as of :class:`Files`.
+            mode, single_file: see :meth:`Pipeline.save`. They do not work with ``by``.
 
         Returns:
             The paths or addresses of the files, in order.
@@ -181,26 +185,32 @@ class JobHandle(JobControl, Generic[K, V]):
                 already files: in another format, or no longer divisible by keys.
             MapReduceError: others, as :meth:`stream` does.
         """
-        from map_reduce.client.results import destinations, save
+        from map_reduce.client.results import destinations, save, save_options
         from map_reduce.writers import formats
 
         if format:
             formats.check_format(format)
-        destination = destinations.open_destination(folder, storage_options)
-        destination.check()
+        options = save_options.check_save_options(mode, None, single_file)
+        if by is not None and options != save_options.SaveOptions():
+            raise ConfigError(
+                "by= names a file for each key, so it does not work with mode= or single_file=; "
+                "use server.read(job).save(…, partition_by='key') instead"
+            )
+        destinations.open_place(folder, storage_options, options).check()
         status = self._await_unfetched(timeout_s)
         saved_as = "" if status is None else saved_format(status)
-        if header and not (format or saved_as):
-            format = "csv"
-        formats.check_header(header, saved_as or format or "jsonl")
-        destinations.warn_of_misleading_name(folder, saved_as or format or "jsonl")
+        named = saved_as or format or (self._job.save_as if self._job else "")  # if no task ran
+        chosen = save_options.choose_format(folder, named, options, has_header=bool(header))
+        formats.check_format(chosen)
+        formats.check_header(header, chosen)
+        destination = destinations.open_destination(folder, storage_options, options, chosen)
         if status is not None and saved_as:
             self._reader.check_files_match(status, format, by_key=by is not None)
             parts = self._reader.parts(status)
             files = save.save_task_files(parts, destination, saved_as, self._session, header)
         else:
             batches = self._batches_by_part(status)
-            files = save.save(batches, destination, format or "jsonl", by, header)
+            files = save.save(batches, destination, chosen, by, header)
         if status is not None:
             self._finish()
         return files

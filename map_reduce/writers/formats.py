@@ -14,6 +14,7 @@ encoders, its row, and its name in ``OutputPart``.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple
@@ -37,7 +38,7 @@ class FileFormat(NamedTuple):
         encoders: makes the encoders for a key with its value, and for an item. It imports what
             they need, since few runs need it. None if tasks cannot write the format.
         takes_only_lines: whether an item has to be a text or a number.
-        library: a module that has to be installed.
+        package: a module that has to be installed.
     """
 
     suffix: str
@@ -46,7 +47,7 @@ class FileFormat(NamedTuple):
     has_header: bool = False
     can_be_compressed: bool = True
     takes_only_lines: bool = False
-    library: str = ""
+    package: str = ""
 
 
 def _csv_encoders(*, raw: bool) -> tuple[ResultEncoder, ItemEncoder]:
@@ -73,7 +74,7 @@ FORMATS = {
         "txt", "text", lambda: (text.result_to_lines, text.item_to_line), takes_only_lines=True
     ),
     "parquet": FileFormat(
-        "parquet", "parquet", _table_encoders, can_be_compressed=False, library="pyarrow"
+        "parquet", "parquet", _table_encoders, can_be_compressed=False, package="pyarrow"
     ),
     "pickle": FileFormat("pickle", "pickle", None),
 }
@@ -88,6 +89,20 @@ COMPRESSIONS = ("gz", "zst")
 def look_up_format(format: str) -> FileFormat:
     """Return the row of a format, compressed or not."""
     return FORMATS[split_format(format)[0]]
+
+
+def file_ending(format: str) -> str:
+    """Return the ending of files in this format, such as ``txt.gz``."""
+    return ".".join(filter(None, (look_up_format(format).suffix, split_format(format)[1])))
+
+
+def format_by_ending(path: str | os.PathLike[str]) -> str:
+    """Return the format that a name such as ``totals.csv.gz`` asks for, or ""."""
+    endings = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
+    packing = f".{endings.pop()}" if endings and endings[-1] in COMPRESSIONS else ""
+    ending = endings[-1] if endings else ""
+    ending = "jsonl" if ending in ("json", "ndjson") else ending
+    return next((form + packing for form in TASK_FORMATS if FORMATS[form].suffix == ending), "")
 
 
 def result_encoder(format: str) -> ResultEncoder:
@@ -131,11 +146,11 @@ def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None
                 f"{base.title()} files are already compressed: save results as {base!r}"
             )
         make_compressor(packing)
-    if row.library:
+    if row.package:
         from importlib.util import find_spec  # late: few jobs need it
 
-        if find_spec(row.library) is None:
-            raise ConfigError(f"to save {base.title()} files, run pip install {row.library}")
+        if find_spec(row.package) is None:
+            raise ConfigError(f"to save {base.title()} files, run pip install {row.package}")
 
 
 def check_header(header: Header, format: str) -> None:

@@ -20,7 +20,9 @@ GROUP_ROWS_MIN = 1 << 17
 """Rows in a group, which are read together, if the file has enough."""
 
 
-def write_parquet(path: Path, tables: Callable[[], Iterable[Any]]) -> None:
+def write_parquet(
+    path: Path, tables: Callable[[], Iterable[Any]], metadata: dict[bytes, bytes] | None = None
+) -> None:
     """Write a file of results.
 
     Args:
@@ -34,9 +36,9 @@ def write_parquet(path: Path, tables: Callable[[], Iterable[Any]]) -> None:
     first = next(remaining, None)
     if first is None:
         first = build_table([], [])
-    if not _write(path, chain((first,), remaining), first.schema):
-        schema = _unify_schemas({table.schema for table in tables()})
-        _write(path, (_cast_table(table, schema) for table in tables()), schema)
+    if not _write(path, chain((first,), remaining), first.schema, metadata):
+        schema = unify_schemas({table.schema for table in tables()})
+        _write(path, (_cast_table(table, schema) for table in tables()), schema, metadata)
 
 
 def align_schemas(
@@ -59,7 +61,7 @@ def align_schemas(
         kept = {at: name for at, name in enumerate(names[path]) if name is not None}
         return table.select([*kept]).rename_columns([*kept.values()])
 
-    written = {path: parquet.read_schema(path) for path in paths}
+    written = {path: parquet.read_schema(path).remove_metadata() for path in paths}
     schemas = {
         path: file_schema if names is None else renamed(file_schema.empty_table(), path).schema
         for path, file_schema in written.items()
@@ -67,27 +69,54 @@ def align_schemas(
     filled = {
         file_schema for path, file_schema in schemas.items() if parquet.read_metadata(path).num_rows
     }
-    schema = _unify_schemas(filled or {*schemas.values()}) if schemas else pa.schema([])
+    schema = unify_schemas(filled or {*schemas.values()}) if schemas else pa.schema([])
     if order:
         schema = pa.schema(map(schema.field, order))
     for path, file_schema in schemas.items():
-        if file_schema == written[path] == schema:
-            continue
-        temporary = path.with_name(f".{path.name}.parquet.unfinished")
-        try:
+        if not file_schema == written[path] == schema:
+            _rewrite(path, schema, partial(renamed, path=path))
+
+
+def cast_file(path: Path, schema: Any) -> None:
+    """Give a file these columns, if it has others. Raises as :func:`write_parquet`."""
+    from pyarrow import parquet
+
+    if parquet.read_schema(path) != schema:
+        _rewrite(path, schema, lambda table: table)
+
+
+def _rewrite(path: Path, schema: Any, convert: Callable[[Any], Any]) -> None:
+    """Replace a file with one that has these columns, and the same metadata."""
+    from pyarrow import parquet
+
+    temporary = path.with_name(f".{path.name}.parquet.unfinished")
+    try:
+        with parquet.ParquetFile(path) as file:
+            tables = (_cast_table(convert(table), schema) for table in _groups(file))
+            _write(temporary, tables, schema, file.schema_arrow.metadata)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def join_parquet(paths: Sequence[Path], joined: Path) -> None:
+    """Write the rows of files with equal columns into one. Raises OSError."""
+    from pyarrow import parquet
+
+    def tables() -> Iterable[Any]:
+        yield parquet.read_schema(paths[0]).empty_table()  # the files can have no rows
+        for path in paths:
             with parquet.ParquetFile(path) as file:
-                tables = (_cast_table(renamed(table, path), schema) for table in _groups(file))
-                _write(temporary, tables, schema)
-            temporary.replace(path)
-        finally:
-            temporary.unlink(missing_ok=True)
+                yield from _groups(file)
+
+    write_parquet(joined, tables)
 
 
 def concat_tables(tables: Sequence[Any]) -> Any:
     """Join tables with the same names. Raises OutputError if a column has no common type."""
     schemas = {table.schema for table in tables}
     if len(schemas) > 1:
-        schema = _unify_schemas(schemas)
+        schema = unify_schemas(schemas)
         tables = [_cast_table(table, schema) for table in tables]
     return require_pyarrow().concat_tables(tables)
 
@@ -96,7 +125,7 @@ def _groups(file: Any) -> Iterable[Any]:
     return map(file.read_row_group, range(file.num_row_groups))
 
 
-def _unify_schemas(schemas: set[Any]) -> Any:
+def unify_schemas(schemas: set[Any]) -> Any:
     """Return columns for all results."""
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import prefer_decimals
@@ -144,12 +173,14 @@ def _open_writer(path: Path, schema: Any) -> Any:
         raise
 
 
-def _write(path: Path, tables: Iterable[Any], schema: Any) -> bool:
+def _write(
+    path: Path, tables: Iterable[Any], schema: Any, metadata: dict[bytes, bytes] | None
+) -> bool:
     """Write the tables; return False at the first one with other columns: the file is then
     incomplete."""
     import pyarrow as pa
 
-    with _open_writer(path, schema) as file:
+    with _open_writer(path, schema.with_metadata(metadata) if metadata else schema) as file:
         pending: list[Any] = []
         for table in tables:
             if table.schema != schema:

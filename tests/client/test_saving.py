@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from map_reduce.cli import output
 from map_reduce.cli.output import largest
-from map_reduce.client.results.destinations import open_destination, warn_of_misleading_name
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import file_name, save
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.writers.compressors import import_zstd
@@ -39,21 +39,6 @@ def test_a_file_for_each_part_with_its_keys_in_order(tmp_path):
     assert sorted((tmp_path / "out").iterdir()) == paths
     read = [[tuple(json.loads(line)) for line in path.open(encoding="utf-8")] for path in paths]
     assert read == FLAT
-
-
-def test_a_folder_with_the_name_of_another_format(recwarn):
-    for name, format in (
-        ("x.csv", "csv-raw.gz"),
-        ("x.jsonl", "jsonl"),
-        ("v1.2", "jsonl"),
-        ("a", "csv"),
-    ):
-        warn_of_misleading_name(name, format)
-    assert not recwarn
-    with pytest.warns(
-        UserWarning, match=r"'x\.csv' becomes a folder, .* format jsonl; for csv, pass"
-    ):
-        warn_of_misleading_name("x.csv", "jsonl")
 
 
 def test_text(tmp_path):
@@ -199,7 +184,6 @@ def test_a_save_that_is_killed_stops_no_other(tmp_path):
             open_destination(out).check()
         process.kill()
     assert [*out.iterdir()]
-    (out / "part-00000.txt").write_text("one that had its name already")
     assert saved(tmp_path, "text") == sorted(out.iterdir())
 
 

@@ -133,6 +133,8 @@ def _describe_end(output: plan.StageOutput) -> str:
             return "items with origins"
         case plan.WriteResults():
             return f"results as {output.format.partition('.')[0]}"
+        case plan.WritePartitions():
+            return f"items as {output.format.partition('.')[0]} by {output.columns!r}"
         case plan.WriteFiles():
             return f"items as {output.format.partition('.')[0]}"
         case plan.CountItems():

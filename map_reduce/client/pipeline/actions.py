@@ -9,7 +9,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from map_reduce.client.pipeline import explain, placing, steps
 from map_reduce.client.pipeline.arguments import (
@@ -27,7 +27,7 @@ from map_reduce.client.pipeline.planner import (
     with_stored_groups,
 )
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import BadKeyError
+from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
@@ -138,35 +138,58 @@ class Actions(Generic[T_co]):
     def save(
         self,
         folder: str | os.PathLike[str],
-        format: str = "jsonl",
+        format: str = "",
         *,
         header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
+        mode: Literal["error", "overwrite", "append"] = "error",
+        partition_by: str | Sequence[str] | None = None,
+        single_file: bool = False,
     ) -> list[Any]:
         """Write the items, in order, into files ``part-00000…`` of a folder, and return their
         paths.
 
         The workers write the files. These get their names when all are complete.
 
+        >>> rows = server.read([{"city": "Rome", "amount": 10}])
+        >>> [path] = rows.save("sales.csv", single_file=True, mode="overwrite")
+        >>> path.read_text().splitlines()
+        ['city,amount', 'Rome,10']
+
         Args:
-            folder: an empty folder, one that does not exist yet, or a place such as ``s3://…``.
+            folder: a folder, which need not exist yet, or a place such as ``s3://…``.
             format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
-                compressed, as in "csv.gz" or "jsonl.zst".
+                compressed, as in "csv.gz" or "jsonl.zst". Without it, an ending of ``folder`` such
+                as ".parquet" decides, and the default is "jsonl".
             header: other names for the columns of CSV, or False for files without a header.
             storage_options: for the file system of fsspec, as of :class:`Files`.
+            mode: what happens to the files of an earlier ``save``. "error" refuses them,
+                "overwrite" replaces them when the new files are complete, and "append" adds files
+                with the same columns. Other files are always refused.
+            partition_by: one or more columns, whose values name folders such as ``year=2026``.
+            single_file: write one file, whose path is ``folder``.
 
         Raises:
-            OutputError: the folder is not empty, or an item cannot be written in this format.
+            OutputError: ``mode`` does not allow the files that are there, or an item cannot be
+                written in this format.
         """
-        from map_reduce.client.results import destinations
+        from map_reduce.client.results import destinations, save_options
 
+        if format:
+            check_format(format, TASK_FORMATS)
+        options = save_options.check_save_options(mode, partition_by, single_file)
+        format = save_options.choose_format(folder, format, options, has_header=bool(header))
         check_format(format, TASK_FORMATS)
         check_header(header, format)
-        destinations.open_destination(folder, storage_options).check()
-        handle = self.start(save_as=format)
-        return handle.save(folder, format, header=header, storage_options=storage_options)
+        destinations.open_destination(folder, storage_options, options, format).check()
+        handle = self.start(save_as=format, partition_by=options.partition_by)
+        return handle.save(
+            folder, format, header=header, storage_options=storage_options, **options._asdict()
+        )
 
-    def start(self, name: str = "", *, save_as: str = "") -> PipelineHandle[T_co]:
+    def start(
+        self, name: str = "", *, save_as: str = "", partition_by: str | Sequence[str] | None = None
+    ) -> PipelineHandle[T_co]:
         """Start the pipeline, and return without waiting for its end.
 
         On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
@@ -174,7 +197,16 @@ class Actions(Generic[T_co]):
         Args:
             name: a name for people, shown in lists of jobs.
             save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
+            partition_by: with ``save_as``, let them write partitions; see :meth:`save`.
         """
+        if partition_by:
+            from map_reduce.client.results.save_options import check_partition_by
+
+            if not save_as:
+                raise ConfigError("partition_by is for files; pass their format as save_as too")
+            check_format(save_as, TASK_FORMATS)
+            output = plan.WritePartitions(save_as, check_partition_by(partition_by))
+            return self._run(name_call("save", save_as), output, name)
         if not save_as:
             return self._run("start()", plan.StoreItems(), name)
         check_format(save_as, TASK_FORMATS)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.fetch import read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
-from map_reduce.errors import JobError
+from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
@@ -88,40 +88,57 @@ class PipelineHandle(JobControl, Generic[T]):
         *,
         header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
+        mode: Literal["error", "overwrite", "append"] = "error",
+        partition_by: str | Sequence[str] | None = None,
+        single_file: bool = False,
     ) -> list[Any]:
         """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
 
         If the pipeline was started with ``save_as``, its tasks have written the files, and
-        ``format`` can be left out. Otherwise this process writes them.
+        ``format`` and ``partition_by`` can be left out. Otherwise this process writes them.
         """
         from map_reduce.client.pipeline import saving
-        from map_reduce.client.results import destinations, save
+        from map_reduce.client.results import destinations, save, save_options
+        from map_reduce.execution.pipeline.partitions import partition_names
 
-        default = "csv" if header else "jsonl"
         if format:
             check_format(format, TASK_FORMATS)
-        destination = destinations.open_destination(folder, storage_options)
-        destination.check()
+        options = save_options.check_save_options(mode, partition_by, single_file)
+        destinations.open_place(folder, storage_options, options).check()
         with self._waiting(timeout_s) as start_s:
-            if self._results is not None:
-                check_header(header, format or default)
-                return saving.save_items(self._results, destination, format or default, header)
-            self._check_not_released()
-            status = self._await_success(start_s, timeout_s)
-        saved_as = saved_format(status)
-        format = format if format == saved_as else as_item_format(format)
-        check_header(header, saved_as or format or default)
-        destinations.warn_of_misleading_name(folder, saved_as or format or default)
-        if saved_as:
-            self._reader.check_files_match(status, format, by_key=False)
-            files = saving.save_parts(
-                self._reader.parts(status), destination, saved_as, self._session, header
+            status = None
+            if self._results is None:
+                self._check_not_released()
+                status = self._await_success(start_s, timeout_s)
+        saved_as = "" if status is None else saved_format(status)
+        if status is not None and saved_as:
+            asked = format if format == saved_as else as_item_format(format)
+            self._reader.check_files_match(status, asked, by_key=False)
+            written = partition_names(status.parts)
+            if options.partition_by not in ((), written):
+                raise ConfigError(
+                    f"the tasks of job {self.id} have written their files with partition_by="
+                    f"{[*written]}; to change that, pass partition_by to start() as well"
+                )
+            options = save_options.check_save_options(mode, written, single_file)
+        format = save_options.choose_format(
+            folder, saved_as or format, options, has_header=bool(header)
+        )
+        check_format(format, TASK_FORMATS)
+        check_header(header, format)
+        destination = destinations.open_destination(folder, storage_options, options, format)
+        if status is None:
+            return saving.save_items(
+                self._results, destination, format, header, options.partition_by
             )
+        if saved_as:
+            parts = self._reader.parts(status)
+            files = saving.save_parts(parts, destination, format, self._session, header)
         elif self._is_as_job:
-            files = save.save((), destination, format or default, header=header)
+            files = save.save((), destination, format, header=header)
         else:
             items = self._read_items(status)
-            files = saving.save_items(items, destination, format or default, header)
+            files = saving.save_items(items, destination, format, header, options.partition_by)
         self._finish()
         return files
 

@@ -10,36 +10,51 @@ from typing import Any
 from map_reduce.client.inputs.finding.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
-from map_reduce.client.results.publishing import Destination
+from map_reduce.client.results.publishing import Destination, Place
+from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_address, is_address
 from map_reduce.util.redaction import redact_address
-from map_reduce.util.user_warnings import warn
-from map_reduce.writers.formats import FORMATS, TASK_FORMATS, split_format
 
 
 def open_destination(
-    folder: str | os.PathLike[str], options: Mapping[str, Any] | None = None
+    folder: str | os.PathLike[str],
+    storage_options: Mapping[str, Any] | None = None,
+    options: SaveOptions = SaveOptions(),  # noqa: B008  it is immutable
+    format: str = "",
 ) -> Destination:
     """Return the destination that a user names.
 
     Args:
-        options: for the file system of fsspec, if ``folder`` is an address.
+        storage_options: for the file system of fsspec, if ``folder`` is an address.
+        format: that of the files; the default options do not need it.
 
     Raises:
         OutputError: results cannot be saved there.
     """
+    place = open_place(folder, storage_options, options)
+    if options == SaveOptions():
+        return place
+    from map_reduce.client.results.arranging import ArrangingDestination  # late: it imports csv
+
+    return ArrangingDestination(place, format, options)
+
+
+def open_place(
+    folder: str | os.PathLike[str], storage_options: Mapping[str, Any] | None, options: SaveOptions
+) -> Place:
+    """Return the place of a destination, which can be checked before the format is known."""
     name = os.fspath(folder)
     if broken := explain_broken_address(name):
         raise OutputError(broken)
     if not is_address(name):
-        return FolderDestination(Path(name))
+        return _open_local(Path(name), options)
     try:
         path = local_path(name)
     except InputError as error:
         raise OutputError(str(error)) from None
     if not is_address(path):
-        return FolderDestination(Path(path))
+        return _open_local(Path(path), options)
     from map_reduce.readers.storage import hdfs as storage_hdfs
     from map_reduce.readers.storage import store
 
@@ -48,17 +63,17 @@ def open_destination(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
         )
-    return StoreDestination(path.rstrip("/"), encode_storage_options(options))
+    address, encoded = path.rstrip("/"), encode_storage_options(storage_options)
+    if not options.single_file:
+        return StoreDestination(address, encoded, options.mode)
+    from map_reduce.client.results.single_file import StoreFile  # late: few runs need it
+
+    return StoreFile(address, encoded, overwrites=options.mode == "overwrite")
 
 
-def warn_of_misleading_name(folder: str | os.PathLike[str], format: str) -> None:
-    """Warn if a folder has the name of a file in another format."""
-    name = os.fspath(folder).rstrip("/")
-    suffix = name.rpartition(".")[2].lower()
-    suffix = "jsonl" if suffix == "json" else suffix
-    promised = [form for form in TASK_FORMATS if FORMATS[form].suffix == suffix]
-    if promised and split_format(format)[0] not in promised:
-        warn(
-            f"{name!r} becomes a folder, and the files in it have the format {format}; for "
-            f"{promised[0]}, pass format={promised[0]!r} or --format {promised[0]}"
-        )
+def _open_local(path: Path, options: SaveOptions) -> Place:
+    if not options.single_file:
+        return FolderDestination(path, options.mode)
+    from map_reduce.client.results.single_file import LocalFile  # late: few runs need it
+
+    return LocalFile(path, overwrites=options.mode == "overwrite")

@@ -7,16 +7,19 @@ import fcntl
 import json
 import logging
 import os
-import re
-from collections.abc import Iterable, Iterator
+import shutil
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from map_reduce.client.inputs.finding.local_search import is_unfinished, list_partitioned
 from map_reduce.client.results.publishing import (
     MANIFEST,
+    PART,
     already_saving_error,
+    find_earlier,
     is_file_error,
-    not_empty_error,
     parse_manifest,
 )
 from map_reduce.errors import OutputError
@@ -24,84 +27,129 @@ from map_reduce.errors import OutputError
 log = logging.getLogger(__name__)
 
 
-_LEFTOVER = re.compile(r"part-\d{5,}(\.\w+)+|\..+\.unfinished", re.DOTALL)
-
-
 class FolderDestination:
     """A folder of this machine; it is made if missing."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, mode: str = "error") -> None:
+        self.earlier: list[str] = []
         self._path = path
+        self._mode = mode
+        self._scratch_files = 0
         self._names: list[str] = []
-        self._is_published = False
         self._cleanup = contextlib.ExitStack()
 
     def __str__(self) -> str:
         return str(self._path)
 
     def check(self) -> None:
-        """Check that the folder is empty, after deleting the files of an interrupted save."""
+        """Check what the folder has, after deleting the files of an interrupted save."""
         if self._path.is_file():
             raise is_file_error(self)
         with self._translating_errors():
             self._path.mkdir(parents=True, exist_ok=True)
-            names = set(os.listdir(self._path))
+            names = os.listdir(self._path)
             if MANIFEST in names:
                 with self._locked_manifest() as manifest:
-                    leftovers = parse_manifest(manifest.read()) & names
-                    leftovers |= {name for name in names if _LEFTOVER.fullmatch(name)}
-                    self._delete([*leftovers, MANIFEST])
-            elif any(name[0] == "." and _LEFTOVER.fullmatch(name) for name in names):
-                self._delete(filter(_LEFTOVER.fullmatch, names))  # earlier releases had no manifest
-            if leftovers := set(os.listdir(self._path)):
-                raise not_empty_error(self, min(leftovers))
+                    self._clean_up(manifest)
+            elif self._mode == "error" and (hidden := [*filter(is_unfinished, names)]):
+                self._delete([*filter(PART.fullmatch, names), *hidden])  # of an early release
+            self.earlier = find_earlier(self, list_partitioned(self._path), self._mode)
 
     def __enter__(self) -> FolderDestination:
         self.check()
-        with self._translating_errors():
-            self._manifest = self._cleanup.enter_context(self._locked_manifest())
+        self._lock()
         return self
 
     def __exit__(self, *error: object) -> None:
         with self._translating_errors(), self._cleanup:
-            if not self._is_published:
-                self._delete(self._names)
-                self._delete(self._unfinished(name).name for name in self._names)
-            self._delete([MANIFEST])
+            self._clean_up(self._manifest)
+
+    def scratch(self) -> Path:
+        """Create a hidden file, and return its path."""
+        self._scratch_files += 1
+        path = self._unfinished(f"scratch-{self._scratch_files}")
+        path.touch()
+        return path
+
+    def fetch(self, name: str) -> Path:
+        """Return a hidden link to an earlier file, or else a copy."""
+        path = self.scratch()
+        path.unlink()
+        try:
+            os.link(self._path / name, path)
+        except OSError:
+            shutil.copyfile(self._path / name, path)
+        return path
 
     def new(self, name: str) -> Path:
         """Create a hidden file that will get this name, and return its path."""
         path = self._unfinished(name)
         with self._translating_errors():
+            path.parent.mkdir(parents=True, exist_ok=True)
             try:
                 path.touch(exist_ok=False)
             except FileExistsError:
                 raise OutputError(
                     f"two files in {self} would be {name!r}, because its disk treats some letters "
-                    "as equal, such as a and A; let by= return other names"
+                    "as equal, such as a and A; choose other names for by= or partition_by="
                 ) from None
         self._names.append(name)
         return path
 
-    def complete(self, name: str) -> None:
+    def complete(self, name: str, *, has_header: bool = False) -> None:
         """Do nothing: a local file needs no upload."""
 
-    def publish(self) -> list[Path]:
-        """Write the manifest, give all files their names, and return their paths."""
+    def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
+        """Give all files their names, delete the replaced ones, and return the paths."""
         with self._translating_errors():
-            self._manifest.write(json.dumps(self._names).encode())
-            self._manifest.flush()
+            self._note_leftovers(self._names)
             for name in self._names:
                 self._unfinished(name).rename(self._path / name)
-        self._is_published = True
-        return [self._path / name for name in self._names]
+            self._note_leftovers(replaced)
+            if not replaced:
+                return [self._path / name for name in self._names]
+            self._delete(replaced)
+            self._note_leftovers(())
+            return self._number_from_zero()
+
+    def _number_from_zero(self) -> list[Path]:
+        """Rename the parts to the numbers that are free again. Each step keeps their order."""
+        counts: Counter[str] = Counter()
+        paths = []
+        for match in filter(None, map(PART.fullmatch, self._names)):
+            folder = match["folder"]
+            name = f"{folder}part-{counts[folder]:05}{match['ending']}"
+            paths.append((self._path / match[0]).rename(self._path / name))
+            counts[folder] += 1
+        return paths
+
+    def _lock(self) -> None:
+        with self._translating_errors():
+            self._manifest = self._cleanup.enter_context(self._locked_manifest())
+
+    def _note_leftovers(self, names: Sequence[str]) -> None:
+        """Write into the manifest which files must go if the save ends now."""
+        self._manifest.write(json.dumps(names).encode() + b"\n")
+        self._manifest.flush()
+
+    def _clean_up(self, manifest: BinaryIO) -> None:
+        """Delete the files that the manifest lists, the unfinished ones, and then the manifest."""
+        manifest.seek(0)
+        listed, names = parse_manifest(manifest.read()), list_partitioned(self._path)
+        self._delete(name for name in names if name in listed or is_unfinished(name))
+        self._delete([MANIFEST])
 
     def _unfinished(self, name: str) -> Path:
-        return self._path / f".{name}.unfinished"
+        path = self._path / name
+        return path.with_name(f".{path.name}.unfinished")
 
     def _delete(self, names: Iterable[str]) -> None:
+        """Delete files, and the partition folders that become empty."""
         for name in names:
             (self._path / name).unlink(missing_ok=True)
+            for folder in Path(name).parents[:-1]:
+                with contextlib.suppress(OSError):  # it has other files
+                    (self._path / folder).rmdir()
 
     @contextlib.contextmanager
     def _locked_manifest(self) -> Iterator[BinaryIO]:

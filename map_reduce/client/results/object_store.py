@@ -8,7 +8,7 @@ import logging
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from map_reduce.client.results.publishing import (
     MANIFEST,
     already_saving_error,
+    find_earlier,
     is_file_error,
-    not_empty_error,
     parse_manifest,
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
@@ -46,12 +46,22 @@ ABANDONED_AFTER_S = 5.0
 has ended: giving a name takes one request."""
 
 
+def _is_unfinished(name: str) -> bool:
+    from map_reduce.readers.storage import hdfs
+
+    return hdfs.is_unfinished(name.rpartition("/")[2])
+
+
 class StoreDestination:
     """A place in a store. Uploaded files can be seen there only after they are published."""
 
-    def __init__(self, address: str, options: str) -> None:
+    def __init__(self, address: str, options: str, mode: str = "error") -> None:
         from map_reduce.readers.storage import remote, store_errors
 
+        self.earlier: list[str] = []
+        self._mode = mode
+        self._scratch_files = 0
+        self._upload_options: dict[str, Any] = {}
         self._address = address
         self._display_name = redact_address(address)
         self._format_error = partial(
@@ -75,7 +85,7 @@ class StoreDestination:
         return self._display_name
 
     def check(self) -> None:
-        """Check that the place is empty, after deleting the files of an interrupted save."""
+        """Check what the place has, after deleting the files of an interrupted save."""
         with self._translating_errors():
             sizes = self._sizes()
             if MANIFEST in sizes:
@@ -85,8 +95,7 @@ class StoreDestination:
                 leftovers = parse_manifest(self._files.cat_file(self._key(MANIFEST)))
                 self._delete([*(leftovers & sizes.keys()), MANIFEST])
                 sizes = self._sizes()
-            if sizes:
-                raise not_empty_error(self, min(sizes))
+            self.earlier = find_earlier(self, sizes, self._mode)
 
     def __enter__(self) -> StoreDestination:
         from concurrent import futures
@@ -110,7 +119,8 @@ class StoreDestination:
                     if succeeded and name not in self._committed:
                         upload.result().discard()
                 if self._is_publishing:
-                    self._delete(self._sizes().keys() & {*self._written, MANIFEST})
+                    there = self._sizes()
+                    self._delete(name for name in (*self._written, MANIFEST) if name in there)
             except Exception as cleanup_error:  # noqa: BLE001  the next save there tries again
                 log.warning(
                     "the incomplete results in %s could not be deleted: %s",
@@ -118,32 +128,47 @@ class StoreDestination:
                     self._format_error(cleanup_error),
                 )
 
+    def scratch(self) -> Path:
+        """Create a local file, and return its path."""
+        self._scratch_files += 1
+        path = self._folder / str(self._scratch_files)
+        path.touch()
+        return path
+
+    def fetch(self, name: str) -> Path:
+        """Download an earlier file, and return its path."""
+        from map_reduce.readers.storage import remote
+
+        path = self.scratch()
+        with self._translating_errors():
+            remote.open_store(f"{self._address}/{name}", self._store.storage).download(str(path))
+        return path
+
     def new(self, name: str) -> Path:
         """Create a local file that will be uploaded under this name, and return its path."""
-        path = self._folder / str(len(self._written))
-        path.touch()
+        path = self.scratch()
         self._written[name] = path
         return path
 
-    def complete(self, name: str) -> None:
+    def complete(self, name: str, *, has_header: bool = False) -> None:
         """Begin to upload the file."""
         self._uploads[name] = self._threads.submit(self._upload, name)
 
-    def publish(self) -> list[str]:
-        """Write the manifest, commit all uploads, and return their addresses."""
-        from map_reduce.readers.storage import hdfs
-
+    def publish(self, replaced: Sequence[str] = ()) -> list[str]:
+        """Commit all uploads, delete the replaced files, and return the addresses."""
         with self._translating_errors():
             for upload in self._uploads.values():
                 upload.result()
-            if self._sizes():  # since the first check
+            if sorted(self._sizes()) != self.earlier:  # since the first check
                 raise already_saving_error(self)
             self._is_publishing = True
             self._files.pipe_file(self._key(MANIFEST), json.dumps([*self._uploads]).encode())
             for _ in self._threads.map(self._commit, self._uploads):
                 pass
             self._is_published = True
-            self._delete([MANIFEST, *filter(hdfs.is_unfinished, self._list_all())])
+            if replaced:
+                self._files.pipe_file(self._key(MANIFEST), json.dumps(replaced).encode())
+            self._delete([*replaced, MANIFEST, *filter(_is_unfinished, self._list_all())])
         return [f"{self._address}/{name}" for name in self._uploads]
 
     def _key(self, name: str) -> str:
@@ -153,7 +178,9 @@ class StoreDestination:
         """Upload an entire file and return it, to be committed or discarded."""
         path = self._written[name]
         size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
-        file = self._files.open(self._key(name), "wb", block_size=size, autocommit=False)
+        file = self._files.open(
+            self._key(name), "wb", block_size=size, autocommit=False, **self._upload_options
+        )
         self._files.transaction.files.remove(file)  # this class commits it
         try:
             with open(path, "rb") as source:
@@ -179,24 +206,29 @@ class StoreDestination:
 
     def _sizes(self) -> dict[str, int]:
         """Return the sizes of the files that are there, by name."""
-        from map_reduce.readers.storage import hdfs
+        return {name: size for name, size in self._list_all().items() if not _is_unfinished(name)}
 
-        return {
-            name: size for name, size in self._list_all().items() if not hdfs.is_unfinished(name)
-        }
-
-    def _list_all(self) -> dict[str, int]:
-        """Return the sizes by name, including the unfinished files of killed programs."""
+    def _list_all(self, folder: str = "") -> dict[str, int]:
+        """Return the sizes by name, also in partition folders, and of unfinished files."""
+        path = f"{self._path}/{folder}".rstrip("/")
         try:
-            entries = self._store.ask("ls", self._path or "/", detail=True).wait()
+            entries = self._store.ask("ls", path or "/", detail=True).wait()
         except FileNotFoundError as error:
             if error.__cause__ is None:
                 return {}
             raise  # the bucket does not exist
         if any(info["name"] == self._path and info["type"] == "file" for info in entries):
             raise is_file_error(self)
-        names = {info["name"].removeprefix(f"{self._path}/"): info["size"] for info in entries}
-        return {name: size for name, size in names.items() if name}  # "" marks the folder itself
+        sizes = {}
+        for info in entries:
+            name = info["name"].removeprefix(f"{self._path}/").rstrip("/")
+            if name == folder:  # an object can mark the folder itself
+                continue
+            if info["type"] == "directory" and "=" in name.rpartition("/")[2]:
+                sizes |= self._list_all(name)
+            else:
+                sizes[name] = info["size"]
+        return sizes
 
     def _delete(self, names: Iterable[str]) -> None:
         for name in names:

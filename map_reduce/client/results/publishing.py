@@ -6,18 +6,32 @@ an interrupted one, and deletes them.
 
     a folder    .saving, locked        .NAME.unfinished ──▶ NAME, and .saving is deleted
     a store     files of this machine ──▶ uploads that nobody sees ──▶ .saving ──▶ objects
+
+The manifest always lists the files that must go if the save ends at that moment. So to replace
+earlier files, a save publishes the new ones under other names, and then lists the earlier ones
+instead. Until that one write the earlier data counts, and after it the new data.
 """
 
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
 from map_reduce.errors import OutputError
+from map_reduce.writers.formats import COMPRESSIONS, FORMATS
 
 MANIFEST = ".saving"
 """The name of the manifest."""
+
+PART = re.compile(
+    r"(?P<folder>([^/=]+=[^/]*/)*)part-(?P<number>\d{5,})"
+    rf"(?P<ending>\.({'|'.join(row.suffix for row in FORMATS.values())})"
+    rf"(\.({'|'.join(COMPRESSIONS)}))?)"
+)
+"""The names by which the files of an earlier save are recognised, below its folder."""
 
 
 class Destination(Protocol):
@@ -37,22 +51,55 @@ class Destination(Protocol):
     def new(self, name: str) -> Path:
         """Return the path to write the file that will have this name."""
 
-    def complete(self, name: str) -> None:
-        """Note that this file is complete."""
+    def complete(self, name: str, *, has_header: bool = False) -> None:
+        """Note that this file is complete, and whether its first row has the names of columns."""
 
     def publish(self) -> list[Any]:
         """Give all files their names, and return their paths or addresses, in order."""
 
 
-def not_empty_error(destination: Destination, name: str) -> OutputError:
-    return OutputError(
-        f"{destination} is not empty (there is {name}); name an empty folder, or one that does not "
-        "exist yet"
-    )
+class Place(Destination, Protocol):
+    """A destination on a disk or in a store, which can have the files of an earlier save.
+
+    Attributes:
+        earlier: the names of these files, in order, as ``check`` has found them.
+    """
+
+    earlier: list[str]
+
+    def scratch(self) -> Path:
+        """Return a local file that can be renamed to the path of ``new``, or else is deleted."""
+
+    def fetch(self, name: str) -> Path:
+        """Return a scratch file with the contents of an earlier file. It must not be changed."""
+
+    def publish(self, replaced: Sequence[str] = ()) -> list[Any]:
+        """Publish the new files, and then delete these earlier ones."""
+
+
+def find_earlier(destination: Destination, names: Iterable[str], mode: str) -> list[str]:
+    """Return the names in a place, in order. Raises OutputError if the mode does not allow them."""
+    found = sorted(names)
+    others = [name for name in found if not PART.fullmatch(name)]
+    if found and mode == "error":
+        advice = "" if others else ", or pass mode='overwrite' or mode='append'"
+        raise OutputError(
+            f"{destination} is not empty (there is {found[0]}); name an empty folder, or one that "
+            f"does not exist yet{advice}"
+        )
+    if others:
+        raise OutputError(
+            f"{destination} has {others[0]}, which is no numbered part of an earlier save, so "
+            f"mode={mode!r} leaves the folder alone; move that away, or name another folder"
+        )
+    return found
 
 
 def is_file_error(destination: Destination) -> OutputError:
-    return OutputError(f"{destination} is a file, but results are saved in a folder; name a folder")
+    return OutputError(
+        f"{destination} is a file, but results are saved in a folder; name a folder, or pass "
+        "single_file=True"
+    )
 
 
 def already_saving_error(destination: Destination) -> OutputError:
@@ -60,9 +107,15 @@ def already_saving_error(destination: Destination) -> OutputError:
 
 
 def parse_manifest(manifest: bytes) -> set[str]:
-    """Return the file names in a manifest."""
-    try:
-        names = json.loads(manifest or b"[]")
-    except ValueError:  # the manifest is incomplete, so no file has got its name
-        return set()
-    return {name for name in names if isinstance(name, str) and "/" not in name}
+    """Return the file names in a manifest. Its last complete line counts."""
+    for line in reversed(manifest.splitlines()):
+        try:
+            names = json.loads(line)
+        except ValueError:  # the save has not acted on an incomplete line
+            continue
+        return {
+            name
+            for name in names
+            if isinstance(name, str) and ("/" not in name or PART.fullmatch(name))
+        }
+    return set()

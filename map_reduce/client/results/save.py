@@ -29,6 +29,7 @@ from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import (
     FileKind,
     Header,
+    file_ending,
     look_up_format,
     result_encoder,
     split_format,
@@ -67,7 +68,7 @@ def save(
     """
     form, packing = split_format(format)
     files = _SCRIPT_WRITERS[look_up_format(form).kind](form)
-    if header and by is None:
+    if (header or form == "parquet") and by is None:  # readers need a file with the columns
         parts = _at_least_one(parts, ())
     with destination:
         try:
@@ -78,7 +79,7 @@ def save(
                 written = _write_by_key(parts, destination, format, files.encode, by).items()
             for name, path in files.finish(written, header):
                 _compress(path, packing)
-                destination.complete(name)
+                destination.complete(name, has_header=files.has_header)
         except OSError as error:
             raise save_error(destination, error) from error
         return destination.publish()
@@ -86,6 +87,8 @@ def save(
 
 class _PlainFiles:
     """Encodes results as text, or else as pickles. The files then need no change."""
+
+    has_header = False
 
     def __init__(self, form: str) -> None:
         self._line = result_encoder(form) if look_up_format(form).encoders else None
@@ -106,6 +109,7 @@ class _CsvFiles:
     def __init__(self, form: str) -> None:
         from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
 
+        self.has_header = False
         self._form = form
         self._line = result_encoder(form)
         self._shapes: defaultdict[Path, RowShapes] = defaultdict(RowShapes)
@@ -122,11 +126,14 @@ class _CsvFiles:
 
             files = {path: self._shapes[path].summarize() for _, path in written}
             align_csv(files, self._form, header, JOB)
+            self.has_header = header is not False
         return written
 
 
 class _ParquetFiles:
     """Writes pickles, and converts them when the types of all columns can be known."""
+
+    has_header = False
 
     def __init__(self, form: str) -> None:
         self.encode = _PlainFiles("pickle").encode
@@ -198,7 +205,7 @@ def _write_by_key(
             for pair in pairs:
                 groups.setdefault(str(by(pair[0])), []).append(pair)
             for text, group in groups.items():
-                name = f"{file_name(text)}.{_suffix(format)}"
+                name = f"{file_name(text)}.{file_ending(format)}"
                 if name not in paths:
                     paths[name] = destination.new(name)
                 with open(paths[name], "ab") as file:
@@ -230,11 +237,19 @@ def save_task_files(
             written: NamedFiles = _fetch_parts(parts, destination, format, session)
             if listed:
                 written = align_if_needed(written, listed, format, header, rule)
+            has_header = gets_header(listed, format, header, rule)
             for name, _ in written:
-                destination.complete(name)
+                destination.complete(name, has_header=has_header)
         except OSError as error:
             raise save_error(destination, error) from error
         return destination.publish()
+
+
+def gets_header(parts: list[OutputPart], format: str, header: Header, rule: ColumnRule) -> bool:
+    """Whether the aligned files of these parts begin with the names of their columns."""
+    if header is not None or not look_up_format(format).has_header:
+        return bool(header)
+    return rule.has_header or any(part.ends_with_columns for part in parts)
 
 
 def align_if_needed(
@@ -311,13 +326,8 @@ def _escape(match: re.Match[str]) -> str:
     return "".join(f"%{byte:02X}" for byte in match[0].encode("utf-8", "surrogatepass"))
 
 
-def _suffix(format: str) -> str:
-    form, packing = split_format(format)
-    return ".".join(filter(None, (look_up_format(form).suffix, packing)))
-
-
 def part_name(number: int, format: str) -> str:
-    return f"part-{number:05}.{_suffix(format)}"
+    return f"part-{number:05}.{file_ending(format)}"
 
 
 def _compress(path: Path, packing: str) -> None:

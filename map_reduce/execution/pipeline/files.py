@@ -55,12 +55,18 @@ def pairs_of_frame(rows: Any) -> Iterator[tuple[None, Any]]:
     return chain([(None, rows)], repeat((None, None), len(rows) - 1))
 
 
-def open_file_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
+def open_file_writer(
+    format: str, path: Path, *, digests: bool, metadata: dict[bytes, bytes] | None = None
+) -> ResultWriter:
     """Return the writer whose values are encoded items. Its keys are not written.
 
-    For Parquet, its ``finish`` raises OutputError if the values of a column have no common type.
+    Only Parquet keeps ``metadata``, and its ``finish`` raises OutputError if the values of a column
+    have no common type.
     """
-    return _WRITERS[look_up_format(format).kind](path, as_item_format(format), digests=digests)
+    writer = _WRITERS[look_up_format(format).kind](path, as_item_format(format), digests=digests)
+    if isinstance(writer, _ParquetWriter):
+        writer.metadata = metadata
+    return writer
 
 
 def open_result_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
@@ -141,6 +147,8 @@ class _CsvWriter(TextWriter):
 class _ParquetWriter(TableWriter):
     """Its values are rows of a table, or those of :func:`pairs_of_frame`."""
 
+    metadata: dict[bytes, bytes] | None = None
+
     def __init__(self, path: Path, format: str, *, digests: bool) -> None:
         super().__init__(path, format, digests=digests)
         self._union = ColumnUnion()
@@ -162,7 +170,7 @@ class _ParquetWriter(TableWriter):
             for _, rows in batches():
                 yield from to_tables(rows, self._union)
 
-        write_parquet(path, tables)
+        write_parquet(path, tables, self.metadata)
 
     def finish(self) -> OutputPart:
         part = super().finish()

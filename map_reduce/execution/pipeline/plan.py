@@ -280,6 +280,12 @@ class WriteResults(WriteFiles, frozen=True):
     """Writes items that are pairs as a job writes its results."""
 
 
+class WritePartitions(WriteFiles, frozen=True):
+    """Writes a file for each different value of these columns."""
+
+    columns: tuple[str, ...]
+
+
 class Shuffle(StageOutput, frozen=True):
     """Groups (key, value) pairs by their keys."""
 

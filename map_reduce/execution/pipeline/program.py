@@ -54,7 +54,7 @@ def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.ItemOperation | pla
 
 def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.WriteFiles):
-        return files.make_encoder(part)
+        return _make_encoder(part)
     if isinstance(part, plan.JoinOperation):
         return joins.join_key_function(getattr(part, "key", None))
     if isinstance(part, plan.KeyItems):
@@ -301,9 +301,17 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
         return fusion.keyed_by(task.locate)
     if isinstance(output, plan.WriteFiles):
         end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
-        end = fusion.transform(files.make_encoder(output), output.label, end)
+        end = fusion.transform(_make_encoder(output), output.label, end)
         return end._replace(frame=files.pairs_of_frame) if files.takes_frames(output) else end
     return fusion.AS_VALUES
+
+
+def _make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
+    if not isinstance(output, plan.WritePartitions):
+        return files.make_encoder(output)
+    from map_reduce.execution.pipeline.partitions import partition_encoder
+
+    return partition_encoder(output.format, output.columns)
 
 
 def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
@@ -311,6 +319,10 @@ def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
     match output:
         case plan.WriteResults():
             writer = partial(files.open_result_writer, output.format)
+        case plan.WritePartitions():
+            from map_reduce.execution.pipeline.partitions import PartitionWriter
+
+            writer = partial(PartitionWriter, output.format, output.columns)
         case plan.WriteFiles():
             writer = partial(files.open_file_writer, output.format)
         case plan.StoreBest():

@@ -96,10 +96,12 @@ class TableFile:
     Attributes:
         names: the names of its columns.
         wanted_names: the user's spelling for each of the chosen columns, if one differs.
+        metadata: that of a Parquet file's schema.
     """
 
     names: list[str]
     wanted_names: Mapping[str, str] = MappingProxyType({})
+    metadata: Mapping[bytes, bytes] | None = None
     _index: tuple[str, range] | None = None
 
     def __init__(self, file_size: int, sizes: list[int]) -> None:
@@ -220,7 +222,9 @@ class _ParquetTable(TableFile):
 
             doubtful = overflowing_columns(self._file, self._coarse)
             self._int96 = [name for name in doubtful if not columns or name in columns]
-        self.add_range_index(self._file.schema_arrow, columns)
+        schema = self._file.schema_arrow
+        self.metadata = schema.metadata
+        self.add_range_index(schema, columns)
 
     def row_count(self, group: int) -> int:
         return int(self._groups[group].num_rows)

@@ -1,10 +1,15 @@
-"""Reads the columns that the folders of a partitioned table have in their names, as in Hive."""
+"""Writes and reads the columns in the names of a partitioned table's folders, as in Hive."""
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
-from collections.abc import Iterable, Sequence
-from urllib.parse import unquote
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import date
+from functools import lru_cache
+from typing import Any
+from urllib.parse import quote, unquote
 
 _PARTITION_FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
 
@@ -13,6 +18,48 @@ _INTEGER = re.compile(r"0|-?[1-9]\d{0,17}")
 
 
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+NAME_BYTES_MAX = 255
+
+TYPES_KEY = b"map_reduce.partition_types"
+"""The metadata of a saved Parquet file that lists the name and type of each partition column."""
+
+PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
+    "str": str,
+    "int": int,
+    "bool": "true".__eq__,
+    "date": date.fromisoformat,
+}
+"""The types that ``save`` writes into the names of folders, and how they are read."""
+
+
+@lru_cache(maxsize=4096, typed=True)
+def name_partition_folder(column: str, value: Any) -> str:
+    """Return a name such as ``year=2026/``. Raises ValueError if no name can hold the value."""
+    if value == _HIVE_NULL:
+        raise ValueError(f"the text {_HIVE_NULL} stands for None in the names of folders")
+    text = _HIVE_NULL if value is None else quote(str(value), safe="")
+    if isinstance(value, bool):
+        text = text.lower()
+    elif text.lower() == "null":  # DuckDB would read None
+        text = f"%{ord(text[0]):X}{text[1:]}"
+    if len(f"{column}={text}".encode()) > NAME_BYTES_MAX:
+        raise ValueError(f"its {column!r} is too long for the name of a folder")
+    return f"{column}={text}/"
+
+
+def restore_types(
+    columns: dict[str, Any], path: str, metadata: Mapping[bytes, bytes] | None
+) -> dict[str, Any]:
+    """Return the partition columns of a file, with the types that ``save`` has noted in it."""
+    texts = {unquote(name): unquote(text) for name, text in _PARTITION_FOLDER.findall(path)}
+    restored = dict(columns)
+    for name, kind in json.loads((metadata or {}).get(TYPES_KEY, b"[]")):
+        if columns.get(name) is not None and kind in PARTITION_TYPES:
+            with contextlib.suppress(ValueError):  # the folder was renamed
+                restored[name] = PARTITION_TYPES[kind](texts[name])
+    return restored
 
 
 def find_text_partitions(paths: Iterable[str]) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
-from map_reduce.readers.tables.partition_columns import parse_partition_columns
+from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
 from map_reduce.util.column_names import find_name
@@ -79,6 +79,7 @@ class TableRows(RecordKind):
         partition_values = parse_partition_columns(
             split.path, columns or None, table.names, self.rows.texts
         )
+        partition_values = restore_types(partition_values, split.path, table.metadata)
         if self.batches or is_narrow:
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:

@@ -16,6 +16,7 @@ from pathlib import Path
 from map_reduce.client.inputs.finding import patterns
 from map_reduce.errors import (
     InputMissingError,
+    InputUnreadableError,
     shortened,
 )
 from map_reduce.readers.detection.names import is_hidden_name
@@ -60,11 +61,46 @@ def expand_pattern(path: str) -> list[str]:
 
 def list_saved_parts(folder: str) -> list[str]:
     """Return the files of a folder if all are parts of a complete ``save``, in their order."""
-    names = (list_folder(folder) if os.path.isdir(folder) else None) or []
-    if not all(re.fullmatch(r"part-\d{5,}(\.\w+)+", name) for name in names):
+    try:
+        names = list_partitioned(folder) if os.path.isdir(folder) else []
+    except OSError:
         return []
-    names.sort(key=lambda name: (len(name), name))
+    if ".saving" in names:
+        refuse_half_saved(folder)
+        names = [name for name in names if name != ".saving" and not is_unfinished(name)]
+    if not all(re.fullmatch(r"(.*/)?part-\d{5,}(\.\w+)+", name) for name in names):
+        return []
+    names.sort(key=lambda name: (name.rpartition("/")[0], len(name), name))
     return [os.path.join(folder, name) for name in names]
+
+
+def refuse_half_saved(folder: str) -> None:
+    """Raise InputUnreadableError if the manifest of a save says that some files must go."""
+    manifest = Path(folder, ".saving")
+    if manifest.is_file() and manifest.read_bytes().splitlines()[-1:] not in ([], [b"[]"]):
+        raise InputUnreadableError(
+            f"a save is naming its files in {folder!r}, or was killed while it did, so rows could "
+            "be missing or repeated. The next save into this folder repairs it"
+        )
+
+
+def list_partitioned(folder: str | Path) -> list[str]:
+    """Return the names in a folder. A folder such as ``year=2026`` stands for its contents, and the
+    name of any other folder ends with a slash. Raises OSError."""
+    names = []
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if "=" in entry.name and entry.is_dir(follow_symlinks=False):
+                names += [f"{entry.name}/{name}" for name in list_partitioned(entry.path)]
+            else:
+                names.append(f"{entry.name}/" if entry.is_dir() else entry.name)
+    return names
+
+
+def is_unfinished(name: str) -> bool:
+    """Whether this is the name that a save gives to a file until it is complete."""
+    name = name.rpartition("/")[2]
+    return name.startswith(".") and name.endswith(".unfinished")
 
 
 def list_folder(folder: str) -> list[str] | None:

@@ -10,6 +10,7 @@ from map_reduce.client.inputs.finding import table_folders
 from map_reduce.client.inputs.finding.local_search import (
     glob_files,
     list_folder,
+    refuse_half_saved,
     unique_files,
     warn_of_links,
 )
@@ -20,6 +21,7 @@ from map_reduce.util.user_warnings import warn
 
 def list_table_folder(folder: str) -> list[str]:
     """Return the files of the table in a local folder."""
+    refuse_half_saved(folder)
     links: list[str] = []
     files = unique_files(sorted(glob_files(os.path.join(glob.escape(folder), "**"), links)))
     warn_of_links(os.path.join(folder, "**"), links)

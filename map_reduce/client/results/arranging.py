@@ -1,0 +1,147 @@
+"""Turns the files of a run into those that ``mode``, ``partition_by`` and ``single_file`` ask for.
+
+The files wait under scratch names until all are complete. Then they are joined, or made to fit the
+earlier files, and get numbers that no earlier file has. So the destination never writes over a
+file: it publishes the new ones, and then deletes those that they replace (``publishing.py``).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.results import combining
+from map_reduce.client.results.publishing import PART, Place
+from map_reduce.client.results.save_options import SaveOptions
+from map_reduce.errors import OutputError
+from map_reduce.writers.formats import file_ending, look_up_format
+
+PARTS_MAX = 100_000
+"""Readers sort files by name, so the name of a further part would come too early."""
+
+Files = list[tuple[str, Path]]
+"""The partition folder of each file, such as ``year=2026/`` or "", and where the file is now."""
+
+
+class ArrangingDestination:
+    """A :class:`Destination` for files of this format, which it arranges in a place."""
+
+    def __init__(self, place: Place, format: str, options: SaveOptions) -> None:
+        self._place = place
+        self._format = format
+        self._options = options
+        self._files: Files = []
+        self._has_header = False
+
+    def __str__(self) -> str:
+        return str(self._place)
+
+    def check(self) -> None:
+        self._place.check()
+        self._check_endings()
+
+    def __enter__(self) -> ArrangingDestination:
+        self.check()
+        self._place.__enter__()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._place.__exit__(*error)
+
+    def new(self, name: str) -> Path:
+        path = self._place.scratch()
+        self._files.append((_folder_of(name), path))
+        return path
+
+    def complete(self, name: str, *, has_header: bool = False) -> None:
+        self._has_header = has_header
+
+    def publish(self) -> list[Any]:
+        try:
+            files, replaced = self._arrange()
+            for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
+                path.replace(self._place.new(name))
+                self._place.complete(name)
+        except OSError as error:
+            raise OutputError(
+                f"cannot save results in {self}: {error.strerror or error}"
+            ) from error
+        return self._place.publish(replaced)
+
+    def _arrange(self) -> tuple[Files, Sequence[str]]:
+        """Return the files to publish, and the earlier ones to delete."""
+        if self._options.single_file:
+            joined, paths = self._place.scratch(), [path for _, path in self._files]
+            combining.join_files(paths, joined, self._format, has_header=self._has_header)
+            return [("", joined)], ()
+        if self._options.mode == "append" and self._place.earlier:
+            return self._append()
+        return self._files, self._place.earlier
+
+    def _append(self) -> tuple[Files, Sequence[str]]:
+        place, format = self._place, self._format
+        files = [file for file in self._files if not combining.is_empty(file[1], format)]
+        if not files:
+            return [], ()
+        for name in place.earlier:
+            if not combining.is_empty(model := place.fetch(name), format):
+                break
+        else:  # runs without results have no columns that count
+            return files, place.earlier
+        if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
+            raise self._append_error(f"its files have partition_by={old}, not {new}")
+        paths = [path for _, path in files]
+        try:
+            if look_up_format(format).kind == "csv":
+                combining.fit_csv(paths, model, format, has_header=self._has_header)
+            elif look_up_format(format).kind == "parquet":
+                return self._append_parquet(files, model)
+        except OutputError as error:
+            raise self._append_error(str(error)) from error
+        return files, ()
+
+    def _append_parquet(self, files: Files, model: Path) -> tuple[Files, Sequence[str]]:
+        """Readers expect equal types in all files. So if the new values need a wider type, such as
+        more digits, the earlier files are written again."""
+        schema, is_wider = combining.common_schema(files[0][1], model)
+        replaced = self._place.earlier if is_wider else ()
+        files = [*((_folder_of(name), self._place.fetch(name)) for name in replaced), *files]
+        combining.fit_parquet([path for _, path in files], schema)
+        return files, replaced
+
+    def _name(self, files: Files, replaced: Sequence[str]) -> list[str]:
+        """Number the files of each folder after the earlier ones, or else before replaced ones."""
+        taken: defaultdict[str, list[int]] = defaultdict(list)
+        for match in filter(None, map(PART.fullmatch, self._place.earlier)):
+            taken[match["folder"]].append(int(match["number"]))
+        numbers = {}
+        for folder, count in Counter(folder for folder, _ in files).items():
+            has_room = bool(replaced) and count <= min(taken[folder], default=count)
+            first = 0 if has_room else max(taken[folder], default=-1) + 1
+            if first and not replaced and first + count > PARTS_MAX:
+                raise self._append_error(f"a folder cannot keep over {PARTS_MAX:,} files in order")
+            numbers[folder] = iter(range(first, first + count))
+        ending = file_ending(self._format)
+        return [f"{folder}part-{next(numbers[folder]):05}.{ending}" for folder, _ in files]
+
+    def _check_endings(self) -> None:
+        if self._options.mode == "append":
+            for name in self._place.earlier:
+                if not name.endswith(f".{file_ending(self._format)}"):
+                    raise self._append_error(f"it has {name}, but the format is {self._format}")
+
+    def _append_error(self, reason: str) -> OutputError:
+        return OutputError(
+            f"cannot append to {self}: {reason}. The folder is unchanged. Save as the earlier run "
+            "did, or name another folder"
+        )
+
+
+def _folder_of(name: str) -> str:
+    return name[: name.rfind("/") + 1]
+
+
+def _partitions_of(name: str) -> list[str]:
+    return [folder.partition("=")[0] for folder in name.split("/")[:-1]]

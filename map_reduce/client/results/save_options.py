@@ -1,0 +1,84 @@
+"""The arguments of ``save`` that say which files it leaves, and the format that a name asks for."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from typing import Literal, NamedTuple, get_args
+
+from map_reduce.errors import ConfigError, did_you_mean, shown
+from map_reduce.writers.formats import file_ending, format_by_ending
+
+SaveMode = Literal["error", "overwrite", "append"]
+
+_PARTITION_NAME = re.compile(r"[^\W_][\w .-]*")
+
+
+class SaveOptions(NamedTuple):
+    """See :meth:`Pipeline.save`."""
+
+    mode: SaveMode = "error"
+    partition_by: tuple[str, ...] = ()
+    single_file: bool = False
+
+
+def check_save_options(
+    mode: SaveMode, partition_by: str | Sequence[str] | None, single_file: bool
+) -> SaveOptions:
+    """Return the arguments as one value. Raises ConfigError."""
+    modes = get_args(SaveMode)
+    if mode not in modes:
+        raise ConfigError(
+            f"mode is {shown(mode)}; it is 'error', 'overwrite' or 'append'"
+            f"{did_you_mean(str(mode), modes)}"
+        )
+    if not isinstance(single_file, bool):
+        raise ConfigError(f"single_file is {shown(single_file)}; it is True or False")
+    names = check_partition_by(partition_by)
+    if single_file and (names or mode == "append"):
+        other = "partition_by" if names else "mode='append'"
+        raise ConfigError(f"{other} needs a folder with several files; leave out single_file=True")
+    return SaveOptions(mode, names, single_file)
+
+
+def check_partition_by(partition_by: str | Sequence[str] | None) -> tuple[str, ...]:
+    """Return the names of the columns. Raises ConfigError."""
+    names = (partition_by,) if isinstance(partition_by, str) else partition_by
+    if names is None:
+        return ()
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
+        raise ConfigError(
+            f"partition_by is {shown(partition_by)}; it is the name of a column, or a list of "
+            "names. To compute a column, use assign(year=…) first"
+        )
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigError(f"partition_by has the column {name!r} twice; name it once")
+        if not _PARTITION_NAME.fullmatch(name):
+            raise ConfigError(
+                f"other programs cannot read the column {name!r} from the name of a folder. Rename "
+                "it: begin with a letter, and use only letters, digits, spaces, '_', '-' and '.'"
+            )
+    return tuple(names)
+
+
+def choose_format(
+    path: str | os.PathLike[str], format: str, options: SaveOptions, *, has_header: bool
+) -> str:
+    """Return the format that the user has named, or else that of the path's ending, or else the
+    default. Raises ConfigError if a single file would get a misleading name."""
+    by_ending = format_by_ending(path)
+    if options.single_file and not (format or by_ending) and os.path.splitext(path)[1]:
+        raise ConfigError(
+            f"no format has the ending of {os.path.basename(path)!r}; use .csv, .jsonl, .parquet "
+            "or .txt, or pass format="
+        )
+    if options.single_file and format and by_ending:
+        ending = file_ending(format)
+        if ending != file_ending(by_ending):
+            raise ConfigError(
+                f"the format is {format}, but {os.path.basename(path)!r} has the ending of "
+                f"{by_ending}; let the name end with .{ending}"
+            )
+    return format or by_ending or ("csv" if has_header else "jsonl")

@@ -1,0 +1,158 @@
+"""Publishes one file, and marks it so that a later save can recognise and replace it.
+
+The mark is an attribute of the file, or metadata of the object, so it appears with the file.
+``docs/decisions/0028-files-of-results-appear-together.md`` has the reasons.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.results.folder import FolderDestination
+from map_reduce.client.results.object_store import StoreDestination
+from map_reduce.client.results.publishing import Destination
+from map_reduce.errors import OutputError
+from map_reduce.util.redaction import S3_SCHEMES
+
+log = logging.getLogger(__name__)
+
+_ATTRIBUTE = "user.map-reduce.saved"
+_METADATA = {"writer": "map-reduce"}
+
+
+class LocalFile(FolderDestination):
+    """A file of this machine. It is written in a hidden folder beside it, and then renamed."""
+
+    def __init__(self, path: Path, *, overwrites: bool) -> None:
+        self._shown, self._target = path, Path(os.path.realpath(path))
+        super().__init__(self._target.parent / f".{self._target.name}.saving")
+        self._note = self._target.parent / f".{self._target.name}.saved"
+        self._overwrites = overwrites
+
+    def __str__(self) -> str:
+        return str(self._shown)
+
+    def check(self) -> None:
+        """Check that the file is missing or can be replaced, and that its folder can be written."""
+        self._check_target()
+        super().check()
+        self._remove_folder()
+
+    def __enter__(self) -> LocalFile:
+        self.check()
+        with self._translating_errors():
+            self._path.mkdir(exist_ok=True)
+        self._lock()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        super().__exit__(*error)
+        self._remove_folder()
+
+    def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
+        """Mark the file, and give it its name."""
+        self._check_target()
+        with self._translating_errors():
+            written = self._unfinished(self._names[0])
+            if self._target.exists():
+                written.chmod(self._target.stat().st_mode)
+            self._mark(written)
+            written.replace(self._target)
+        return [self._shown]
+
+    def _check_target(self) -> None:
+        with self._translating_errors():
+            if self._target.is_dir():
+                raise _is_folder_error(self)
+            if self._target.exists():
+                _check_replaceable(self, overwrites=self._overwrites, is_ours=self._is_marked())
+
+    def _remove_folder(self) -> None:
+        with contextlib.suppress(OSError):  # another save has begun in it
+            self._path.rmdir()
+
+    def _mark(self, written: Path) -> None:
+        try:
+            os.setxattr(written, _ATTRIBUTE, _stamp(written))
+        except (AttributeError, OSError) as error:
+            log.info("%s can have no attributes, so its mark is a hidden file: %s", self, error)
+            files = filter(Path.exists, (self._target, written))  # the rename can still fail
+            self._note.write_bytes(b" ".join(map(_stamp, files)))
+
+    def _is_marked(self) -> bool:
+        try:
+            marks = os.getxattr(self._target, _ATTRIBUTE)
+        except (AttributeError, OSError):
+            marks = self._note.read_bytes() if self._note.exists() else b""
+        return _stamp(self._target) in marks.split()
+
+
+def _stamp(path: Path) -> bytes:
+    """Return a text that changes if another program writes to the file."""
+    status = path.stat()
+    return f"{status.st_size}:{status.st_mtime_ns}".encode()
+
+
+class StoreFile(StoreDestination):
+    """An object in a store. It appears, or replaces the earlier one, with a single request."""
+
+    def __init__(self, address: str, options: str, *, overwrites: bool) -> None:
+        super().__init__(address, options)
+        self._overwrites = overwrites
+        self._is_s3 = address.partition("://")[0].lower() in S3_SCHEMES
+        if self._is_s3:
+            self._upload_options = {"Metadata": _METADATA}
+        elif overwrites:
+            raise OutputError(
+                f"{self} cannot be overwritten as a single file, because only local disks and S3 "
+                "keep the mark of an earlier save; leave out single_file=True, or mode='overwrite'"
+            )
+
+    def check(self) -> None:
+        """Check that the object is missing, or can be replaced."""
+        with self._translating_errors():
+            try:
+                info = self._store.ask("info", self._path).wait()
+            except FileNotFoundError:
+                self._list_all()  # it fails if the bucket is missing
+                return
+            if info["type"] != "file":
+                raise _is_folder_error(self)
+            is_ours = self._is_s3 and self._files.metadata(self._path, refresh=True) == _METADATA
+            _check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
+
+    def publish(self, replaced: Sequence[str] = ()) -> list[Any]:
+        """Commit the upload."""
+        with self._translating_errors():
+            [(name, upload)] = self._uploads.items()
+            upload.result()
+            self.check()
+            self._commit(name)
+            self._is_published = True
+        return [self._address]
+
+    def _key(self, name: str) -> str:
+        return self._path
+
+
+def _is_folder_error(place: Destination) -> OutputError:
+    return OutputError(
+        f"{place} is a folder, but single_file=True needs the name of a file; delete the folder, "
+        "or choose another name"
+    )
+
+
+def _check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
+    if not overwrites:
+        advice = "pass mode='overwrite'" if is_ours else "delete it"
+        raise OutputError(f"{place} exists already; {advice}, or choose another name")
+    if not is_ours:
+        raise OutputError(
+            f"{place} is not overwritten, because save has not written it, or it was changed or "
+            "copied since then; delete it, or choose another name"
+        )

@@ -1,0 +1,187 @@
+"""Writes the items of one task as a file for each partition folder, such as ``year=2026/``.
+
+A task has one output, so its files follow one another there, and a list of them ends it. The
+script only cuts them apart (``client/pipeline/saving.py``)::
+
+    ┌ file ┐┌ file ┐ … ┌ list of PartitionFile ┐┌ length of the list ┐
+
+Until the task ends, the items wait on disk. Then one file is written after the other, so neither
+memory nor the number of open files grows with the data.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import pickle
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from datetime import date
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.execution.pipeline.files import open_file_writer
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.messages.work import OutputPart
+from map_reduce.readers.tables.partition_columns import (
+    PARTITION_TYPES,
+    TYPES_KEY,
+    name_partition_folder,
+)
+from map_reduce.writers.columns import split_item
+from map_reduce.writers.formats import as_item_format, item_encoder, look_up_format, split_format
+from map_reduce.writers.unwritable import unwritable_item_error
+from map_reduce.writers.values import to_scalar
+
+PIECE_BYTES = 1 << 20
+
+_SIDE = "partition"
+"""The side of a part's columns, if they are those of ``partition_by``."""
+
+_LENGTH_BYTES = 8
+
+Partition = tuple[str, str]
+"""A folder, and the names of the types of its values."""
+
+
+class PartitionFile(msgspec.Struct, frozen=True, array_like=True):
+    """A file in a task's output. Its part describes it, but has no contents."""
+
+    folder: str
+    size_bytes: int
+    part: OutputPart
+
+
+def partition_encoder(format: str, names: Sequence[str]) -> Callable[[Any], tuple[Partition, Any]]:
+    """Return the function that gives an item's partition, and its encoded row.
+
+    Parquet files leave out these columns, as other readers expect. Files of text keep them.
+    """
+    encode, leaves_out = item_encoder(format), look_up_format(format).kind == "parquet"
+
+    def encode_with_partition(item: Any) -> tuple[Partition, Any]:
+        columns, cells = split_item(item)
+        fields = [field for _, field in columns]
+        values = [_find_value(item, name, fields, cells) for name in names]
+        try:
+            folder = "".join(map(name_partition_folder, names, values))
+        except ValueError as error:
+            raise _partition_error(item, str(error), "Change the value with assign()") from error
+        row = encode(item)
+        if leaves_out:
+            kept = [at for at, field in enumerate(fields) if field not in names]
+            if not kept:
+                reason = "it has no column besides those of partition_by"
+                raise _partition_error(item, reason, 'Add one, or save the items as "csv"')
+            row = tuple(columns[at] for at in kept), [row[1][at] for at in kept]
+        return (folder, ",".join(type(value).__name__ for value in values)), row
+
+    return encode_with_partition
+
+
+def _find_value(item: Any, name: str, fields: list[str], cells: list[Any]) -> Any:
+    count = fields.count(name)
+    if not count and type(item) is tuple and any(half is None for half in item):
+        return None  # the missing side of a join
+    if count != 1:
+        reason = f"it has {'several columns' if count else 'no column'} {name!r}"
+        raise _partition_error(item, reason, f"Its columns are {', '.join(fields)}")
+    value = cells[fields.index(name)]
+    if value is None or type(value).__name__ in PARTITION_TYPES:
+        return value
+    if isinstance(value, enum.Enum) or type(value).__module__.startswith("numpy"):
+        plain = value.value if isinstance(value, enum.Enum) else value.item()
+        if type(plain) in (str, int, bool, date):
+            return plain
+    elif to_scalar(value) is None:  # the missing values of pandas
+        return None
+    reason = f"its {name!r} is of type {type(value).__name__}, not a str, int, bool, date or None"
+    raise _partition_error(item, reason, "Convert the column with assign()")
+
+
+def _partition_error(item: Any, reason: str, advice: str) -> Exception:
+    return unwritable_item_error("a row of a partition", item, reason, advice)
+
+
+class PartitionWriter(ResultWriter):
+    """Its values are those of :func:`partition_encoder`."""
+
+    def __init__(self, format: str, names: Sequence[str], path: Path, *, digests: bool) -> None:
+        super().__init__(path, digests=digests)
+        self._format = as_item_format(format)
+        self._names = names
+        self._file_path = path.with_name(f".{path.name}.file.unfinished")
+        self._waiting_path = path.with_name(f".{path.name}.rows.unfinished")
+        self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
+        self._offsets: defaultdict[Partition, list[int]] = defaultdict(list)
+
+    def _write(self, keys: list[Any], values: list[Any]) -> None:
+        groups = defaultdict(list)
+        for partition, row in values:
+            groups[partition].append(row)
+        for partition, rows in groups.items():
+            self._offsets[partition].append(self._waiting.tell())
+            pickle.dump(rows, self._waiting, pickle.HIGHEST_PROTOCOL)
+
+    def finish(self) -> OutputPart:
+        self.flush()
+        listing = msgspec.msgpack.encode([*map(self._add_file, self._offsets)])
+        self._append(listing + len(listing).to_bytes(_LENGTH_BYTES, "big"))
+        form, packing = split_format(self._format)
+        columns = tuple((_SIDE, name) for name in self._names)
+        return replace(super().finish(), form=form, packing=packing, columns=columns)
+
+    def _add_file(self, partition: Partition) -> PartitionFile:
+        folder, types = partition
+        metadata = {
+            TYPES_KEY: msgspec.json.encode([*zip(self._names, types.split(","), strict=True)])
+        }
+        writer = open_file_writer(self._format, self._file_path, digests=False, metadata=metadata)
+        with closing(writer):
+            for offset in self._offsets[partition]:
+                self._waiting.seek(offset)
+                rows = pickle.load(self._waiting)
+                writer.values += rows
+                writer.keys += [None] * len(rows)
+                writer.flush()
+            part = writer.finish()
+        start = self.bytes
+        self._append(part.inline)
+        if part.ref is not None:
+            with open(self._file_path, "rb") as file:
+                while data := file.read(PIECE_BYTES):
+                    self._append(data)
+        return PartitionFile(folder, self.bytes - start, replace(part, inline=b"", ref=None))
+
+    def close(self) -> None:
+        self._waiting.close()
+        self._waiting_path.unlink(missing_ok=True)
+        self._file_path.unlink(missing_ok=True)
+        super().close()
+
+
+def partition_names(parts: Iterable[OutputPart]) -> tuple[str, ...]:
+    """Return the ``partition_by`` with which these parts were written."""
+    columns = next((part.columns for part in parts), ())
+    return tuple(name for side, name in columns if side == _SIDE)
+
+
+def list_files(output: BinaryIO) -> list[PartitionFile]:
+    """Return the files in a task's output, and go to the start of the first."""
+    end = output.seek(-_LENGTH_BYTES, os.SEEK_END)
+    length = int.from_bytes(output.read(), "big")
+    output.seek(end - length)
+    files = msgspec.msgpack.decode(output.read(length), type=list[PartitionFile])
+    output.seek(0)
+    return files
+
+
+def copy_file(file: PartitionFile, output: BinaryIO, path: Path) -> None:
+    """Copy the next file of a task's output."""
+    with open(path, "wb") as copy:
+        for start in range(0, file.size_bytes, PIECE_BYTES):
+            copy.write(output.read(min(PIECE_BYTES, file.size_bytes - start)))

@@ -1,0 +1,239 @@
+"""``save`` with a mode, with partitions, as a single file, and in the format of an ending."""
+
+from __future__ import annotations
+
+import gzip
+import os
+from collections.abc import Iterator
+from datetime import date
+from decimal import Decimal
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from map_reduce import Csv, JsonLines, Parquet, ServerInterface, reducers
+from map_reduce.client.results.folder import FolderDestination
+from map_reduce.errors import ConfigError, InputUnreadableError, OutputError
+
+parquet = pytest.importorskip("pyarrow.parquet")
+
+pytestmark = pytest.mark.long
+
+ROWS = [{"id": 1, "city": "Rome"}, {"id": 2, "city": "Oslo"}]
+
+TEXTS = ["a/b=c %2F", "", None, "12", "007", "NULL", "..", "ü*?[\n", "a+b"]
+ODD_ROWS = [
+    {"id": at, "text": text, "day": date(2026, 1, 1 + at % 2), "is_odd": at % 2 == 1}
+    for at, text in enumerate(TEXTS * 2)
+]
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[ServerInterface]:
+    with ServerInterface(quiet=True) as server:
+        yield server
+
+
+def in_two_tasks(server: ServerInterface, rows: list[Any]) -> Any:
+    half = len(rows) // 2
+    return server.read(rows[:half]).concat(server.read(rows[half:]))
+
+
+def contents(folder: Path) -> dict[str, bytes | None]:
+    return {
+        str(path.relative_to(folder)): path.read_bytes() if path.is_file() else None
+        for path in folder.rglob("*")
+    }
+
+
+def by_id(rows: Any) -> list[Any]:
+    return sorted(rows, key=itemgetter("id"))
+
+
+def test_the_ending_decides_unless_a_format_is_named(server, tmp_path):
+    rows = server.read(ROWS[:1])
+    [path] = rows.save(tmp_path / "a.CSV.gz")
+    assert gzip.decompress(path.read_bytes()) == b"id,city\n1,Rome\n"
+    assert rows.start().save(tmp_path / "a.parquet")[0].name == "part-00000.parquet"
+    assert rows.save(tmp_path / "b.csv", "jsonl")[0].name == "part-00000.jsonl"
+    assert rows.save(tmp_path / "v1.2")[0].name == "part-00000.jsonl"
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "message"),
+    [
+        ("a", {"mode": "overwite"}, "mode is 'overwite'"),
+        ("a", {"partition_by": len}, "name of a column"),
+        ("a", {"partition_by": "_a"}, "cannot read the column '_a'"),
+        ("a", {"partition_by": "a", "single_file": True}, "needs a folder"),
+        ("a", {"mode": "append", "single_file": True}, "needs a folder"),
+        ("a.xlsx", {"single_file": True}, "no format has the ending"),
+        ("a.csv.gz", {"single_file": True, "format": "csv"}, r"end with \.csv"),
+    ],
+)
+def test_wrong_arguments_leave_nothing(server, tmp_path, name, arguments, message):
+    with pytest.raises(ConfigError, match=message):
+        server.read(ROWS).save(tmp_path / name, **arguments)
+    assert not (tmp_path / name).exists()
+
+
+def test_a_pipeline_overwrites_the_folder_that_it_reads(server, tmp_path):
+    out = tmp_path / "out"
+    in_two_tasks(server, ROWS).save(out, partition_by="city")
+    paths = server.read(JsonLines(out)).sort("id").save(out, "csv", mode="overwrite")
+    assert paths == sorted(out.iterdir())
+    paths = server.read(Csv(out)).save(out, "csv", mode="overwrite")
+    assert (paths[0].name, paths) == ("part-00000.csv", sorted(out.iterdir()))
+    assert [row["city"] for row in server.read(Csv(out))] == ["Rome", "Oslo"]
+
+
+@pytest.mark.parametrize("name", ["notes.txt", "city=Rome/mine.csv", "part-00000-a1.parquet"])
+@pytest.mark.parametrize("mode", ["overwrite", "append"])
+def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
+    path = tmp_path / "out" / name
+    path.parent.mkdir(parents=True)
+    path.touch()
+    with pytest.raises(OutputError, match=f"has {name}, which is no numbered part"):
+        server.read([0]).map(lambda n: 1 / n).save(tmp_path / "out", mode=mode)
+    assert path.exists()
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypatch, is_killed):
+    out, rename = tmp_path / "out", Path.rename
+    in_two_tasks(server, ROWS).save(out)
+    before = contents(out)
+
+    def interrupt(path: Path, target: Path) -> Path:
+        if target.name == "part-00003.jsonl":
+            raise KeyboardInterrupt
+        return rename(path, target)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "rename", interrupt)
+        if is_killed:
+            patch.setattr(FolderDestination, "_clean_up", lambda *_: None)
+        with pytest.raises(KeyboardInterrupt):
+            in_two_tasks(server, [3, 4]).save(out, mode="overwrite")
+    if is_killed:
+        with pytest.raises(InputUnreadableError, match="was killed"):
+            server.read(JsonLines(out)).collect()
+        with pytest.raises(OutputError, match="is not empty"):
+            server.read([]).save(out)
+    assert contents(out) == before
+
+
+@pytest.mark.parametrize("name", ["out.csv.gz", "out.parquet"])
+def test_append_aligns_columns_and_refuses_others(server, tmp_path, name):
+    out = tmp_path / name
+    for rows in ([], ROWS, [], [{"city": "Bern", "id": 3}]):
+        server.read(rows).save(out, mode="append")
+    before = contents(out)
+    with pytest.raises(OutputError, match="only its files have 'city', and only the results have"):
+        server.read([{"id": 4, "town": "Graz"}]).save(out, mode="append")
+    with pytest.raises(OutputError, match=r"have partition_by=\[\], not \['id'\]"):
+        server.read(ROWS).save(out, mode="append", partition_by="id")
+    with pytest.raises(OutputError, match="but the format is jsonl"):
+        server.read([0]).map(lambda n: 1 / n).save(out, "jsonl", mode="append")
+    assert contents(out) == before
+    rows = server.read(Csv(out) if "csv" in name else Parquet(out))
+    assert [[*row.values()][1] for row in rows] == ["Rome", "Oslo", "Bern"]
+
+
+def test_append_widens_the_types_of_earlier_files(server, tmp_path):
+    out = tmp_path / "out.parquet"
+    rows = [{"k": "1", "price": price} for price in (None, Decimal("1.5"), Decimal("100.25"), 2)]
+    for row in rows:
+        server.read([row]).save(out, mode="append", partition_by="k")
+    with pytest.raises(OutputError, match=r"'price' has the type decimal.* but string"):
+        server.read([{"k": "1", "price": "x"}]).save(out, mode="append", partition_by="k")
+    assert server.read(Parquet(out)).collect() == rows
+    assert parquet.read_table(out)["price"].to_pylist() == [row["price"] for row in rows]
+
+
+def test_partitions_of_parquet_are_read_back(server, tmp_path):
+    out = tmp_path / "out.parquet"
+    in_two_tasks(server, ODD_ROWS).save(out, partition_by=["day", "text", "is_odd"])
+    assert (out / "day=2026-01-01/text=007/is_odd=false/part-00000.parquet").exists()
+    assert by_id(server.read(Parquet(out))) == ODD_ROWS
+    as_text = [
+        row | {"day": str(row["day"]), "is_odd": str(row["is_odd"]).lower()} for row in ODD_ROWS
+    ]
+    assert by_id(parquet.read_table(out).to_pylist()) == as_text
+    with pytest.importorskip("duckdb").connect() as database:
+        read = database.sql(f"select id, text, day from '{out}/**/*.parquet' order by id")
+        assert read.fetchall() == [(row["id"], row["text"], row["day"]) for row in ODD_ROWS]
+
+
+def test_partitions_of_text_keep_their_columns(server, tmp_path):
+    rows = [{"id": row["id"], "text": row["text"]} for row in ODD_ROWS]
+    in_two_tasks(server, rows).start().save(tmp_path / "a", partition_by="text")
+    assert by_id(server.read(JsonLines(tmp_path / "a"))) == rows
+    handle = in_two_tasks(server, [*ROWS, {"city": "Rome", "age": 5}]).start(
+        save_as="csv", partition_by="city"
+    )
+    with pytest.raises(ConfigError, match="partition_by"):
+        handle.save(tmp_path / "b", partition_by="id")
+    assert {path.read_text() for path in handle.save(tmp_path / "b")} == {
+        "id,city,age\n1,Rome,\n",
+        "id,city,age\n2,Oslo,\n",
+        "id,city,age\n,Rome,5\n",
+    }
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [({"b": 1}, "no column 'a'"), ({"a": 1.5}, "of type float"), ({"a": "x" * 300}, "too long")],
+)
+def test_an_item_without_a_partition_is_an_error(server, tmp_path, row, message):
+    with pytest.raises(OutputError, match=message):
+        server.read([row]).save(tmp_path / "out", partition_by="a")
+
+
+def test_a_single_file_has_all_columns_once(server, tmp_path):
+    rows = in_two_tasks(server, [{"a\nb": 1}, {"a\nb": 2.5, "c": "x"}])
+    out = tmp_path / "out"
+    [path] = rows.save(out / "a.csv.gz", single_file=True)
+    assert gzip.decompress(path.read_bytes()) == b'"a\nb","c"\n1,\n2.5,x\n'
+    [path] = rows.save(out / "a.parquet", single_file=True)
+    assert parquet.read_table(path).to_pydict() == {"a\nb": [1, 2.5], "c": [None, "x"]}
+
+
+@pytest.mark.parametrize("has_attributes", [True, False])
+def test_only_a_saved_single_file_is_overwritten(server, tmp_path, monkeypatch, has_attributes):
+    if not has_attributes:
+        monkeypatch.delattr(os, "setxattr", raising=False)
+    path = tmp_path / "out" / "a.txt"
+    for text in ("first", "second"):
+        assert server.read([text]).save(path, single_file=True, mode="overwrite") == [path]
+    assert {*os.listdir(path.parent)} <= {"a.txt", ".a.txt.saved"}
+    with pytest.raises(OutputError, match="exists already; pass mode='overwrite'"):
+        server.read(["third"]).save(path, single_file=True)
+    with pytest.raises(ZeroDivisionError):
+        server.read([0]).map(lambda n: 1 / n).save(path, single_file=True, mode="overwrite")
+    assert path.read_text() == "second\n"
+    path.write_text("mine")
+    with pytest.raises(OutputError, match="save has not written it, or it was changed"):
+        server.read(["third"]).save(path, single_file=True, mode="overwrite")
+
+
+@pytest.mark.parametrize("save_as", ["", "csv"])
+def test_a_job_has_modes_and_single_files(server, tmp_path, save_as):
+    def start(reduce: Any) -> Any:
+        return server.startup(
+            ["a", "b"], lambda _, key: [(key, 1)], reduce, sort=True, save_as=save_as
+        )
+
+    [path] = start({"n": reducers.sum}).save(tmp_path / "a.csv", single_file=True)
+    assert path.read_text() == "key,n\na,1\nb,1\n"
+    for _ in range(2):
+        start(reducers.sum).save(tmp_path / "b.csv", mode="append")
+    assert server.read(Csv(tmp_path / "b.csv", header=False)).count() == 4
+
+
+def test_a_job_without_input_saves_a_parquet_file(server, tmp_path):
+    job = server.startup([], lambda _, key: [(key, 1)], reducers.sum, save_as="parquet")
+    [path] = job.save(tmp_path / "out")
+    assert parquet.read_table(path).num_rows == 0
