@@ -84,7 +84,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         "--format",
         action=StoreOnce,
         metavar="|".join(FORMATS),
-        help="format of these files (default jsonl); csv.gz and others are compressed",
+        help="format of these files (default: by the ending, or jsonl); csv.gz is compressed",
     )
     add(
         "--write-header",

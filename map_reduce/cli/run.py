@@ -30,7 +30,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import flags_for
-from map_reduce.writers.formats import look_up_format
+from map_reduce.writers.formats import format_by_ending, look_up_format
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.collection import Pipeline
@@ -74,6 +74,8 @@ def run_job(options: argparse.Namespace) -> int:
         return 0
     query = load_query(options)
     _check_query_flags(options, query)
+    if options.output is not None:
+        options.format = options.format or format_by_ending(options.output)
     if options.write_header:
         options.format = options.format or "csv"
     prepare_output(options)

@@ -87,6 +87,8 @@ class FolderDestination:
         with self._translating_errors():
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
+                if (self._path / name).exists():
+                    raise FileExistsError(name)
                 path.touch(exist_ok=False)
             except FileExistsError:
                 raise OutputError(
