@@ -87,6 +87,20 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         help="format of these files (default: by the ending, or jsonl); csv.gz is compressed",
     )
     add(
+        "--mode",
+        action=StoreOnce,
+        choices=("error", "overwrite", "append"),
+        help="what happens to the files of an earlier --output (default: error)",
+    )
+    add("--single-file", action="store_true", help="save one file, whose path is --output")
+    add(
+        "--partition-by",
+        action=StoreOnce,
+        type=lambda names: [name.strip() for name in names.split(",")],
+        metavar="NAMES",
+        help="save the rows in folders such as year=2026, by these columns",
+    )
+    add(
         "--write-header",
         nargs="?",
         const=True,

@@ -21,6 +21,7 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
+from map_reduce.client.results.save_options import SaveOptions, check_save_options, choose_format
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
 from map_reduce.util.user_warnings import logged_warnings
@@ -60,8 +61,12 @@ def prepare_output(options: argparse.Namespace) -> None:
     if header and folder is None:
         raise ConfigError("--write-header is for saved files: add --output FOLDER --format csv")
     check_header(header, format or "csv")  # without a format, that of the job counts
+    saving = check_save_options(options.mode or "error", options.partition_by, options.single_file)
+    if saving != SaveOptions() and (folder is None or options.by is not None):
+        raise ConfigError("--mode, --single-file and --partition-by need --output, without --by")
     if folder is not None:
-        open_destination(folder).check()
+        chosen = choose_format(folder, format or "", saving, has_header=bool(header))
+        open_destination(folder, None, saving, chosen).check()
     elif options.by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
 
@@ -72,10 +77,17 @@ def save_output(
     by: Callable[[Any], Any] | None,
 ) -> None:
     """Save the results as the flags say. Raises as :meth:`JobHandle.save`."""
+    flags = {"header": options.write_header, "single_file": options.single_file}
+    flags["mode"] = options.mode or "error"
     if isinstance(job, JobHandle):
-        job.save(options.output, options.format or "", by=by, header=options.write_header)
+        if options.partition_by:
+            raise ConfigError(
+                f"--partition-by needs rows, but job {short_id(job.id)} has keys and values. "
+                "For a file for each key, use --by"
+            )
+        job.save(options.output, options.format or "", by=by, **flags)
     elif by is None:
-        job.save(options.output, options.format or "", header=options.write_header)
+        job.save(options.output, options.format or "", partition_by=options.partition_by, **flags)
     else:
         raise ConfigError(
             f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "

@@ -75,7 +75,7 @@ def run_job(options: argparse.Namespace) -> int:
     query = load_query(options)
     _check_query_flags(options, query)
     if options.output is not None:
-        options.format = options.format or format_by_ending(options.output)
+        options.format = options.format or format_by_ending(options.output) or None
     if options.write_header:
         options.format = options.format or "csv"
     prepare_output(options)
@@ -133,6 +133,8 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
         raise ConfigError(
             "--head prints results; to write them to a file, use > FILE, not --output"
         )
+    if options.partition_by and query.has_results_of_job:
+        raise ConfigError("--partition-by needs named columns; use --key in place of --map")
     if _limits_calls(options) and not (options.map or options.where):
         raise ConfigError(
             "--concurrency, --rate, --retry and --retry-on are for the calls of --map or --where; "
@@ -181,7 +183,8 @@ def _start_pipeline(
     format = options.format or "jsonl"
     if query.has_results_of_job:
         return results._start_as_job(format)
-    return results.map(query.layout.converter(format)).start(save_as=format)
+    convert = query.layout.to_row if options.partition_by else query.layout.converter(format)
+    return results.map(convert).start(save_as=format, partition_by=options.partition_by)
 
 
 def _preview(

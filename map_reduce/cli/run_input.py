@@ -76,5 +76,5 @@ def _shows_table(options: argparse.Namespace, query: Query) -> bool:
     wants_rows = options.table or options.tsv or options.csv or options.json or options.format
     format = format_of_name(options.files[0])
     return format in ("parquet", "excel") or (
-        format not in ("", "lines") and bool(wants_rows or options.reduce)
+        format not in ("", "lines") and bool(wants_rows or options.reduce or options.partition_by)
     )

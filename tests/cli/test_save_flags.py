@@ -1,0 +1,42 @@
+"""``--mode``, ``--single-file`` and ``--partition-by`` of ``map-reduce run``."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("t.csv").write_text("city,n\nRome,1\nOslo,2\n")
+
+
+def test_a_single_file_is_replaced_only_if_the_mode_says_so(shell):
+    shell("t.csv --key city --reduce count --sort --output o.csv --single-file")
+    assert Path("o.csv").read_text() == "city,count\nOslo,1\nRome,1\n"
+    job = 't.csv --map \'fields("city", number="n")\' --reduce sum --sort --output o.csv'
+    assert "overwrite" in shell(f"{job} --single-file", 1)
+    shell(f"{job} --single-file --mode overwrite")
+    assert Path("o.csv").read_text() == "Oslo,2\nRome,1\n"
+
+
+def test_partitions_are_appended(shell):
+    shell("t.csv --output o --partition-by city")
+    shell("t.csv --key city --value n --output o --partition-by city --mode append")
+    rows = [json.loads(path.read_text()) for path in sorted(Path("o/city=Rome").glob("part-*"))]
+    assert [row["n"] for row in rows] == ["1", "1"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "says"),
+    [
+        ("--single-file", "need --output"),
+        ("--map words --reduce count --output o --by str --mode append", "without --by"),
+        ("--map words --reduce count --output o --partition-by word", "use --key"),
+    ],
+)
+def test_refusals(shell, flags, says):
+    assert says in shell(f"t.csv {flags}", 2)
