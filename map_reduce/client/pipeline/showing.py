@@ -1,0 +1,43 @@
+"""Shows the first items of a pipeline as a table, in a terminal or a notebook."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from numbers import Number
+from typing import Any
+
+from map_reduce.client.notebook import table_html
+from map_reduce.client.progress_bar import get_notebook_display
+from map_reduce.errors import shortened
+from map_reduce.writers.aligned import PADDING_MAX, TableColumn, join_aligned, readable_text
+from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
+
+
+def show_items(items: Sequence[Any], count: int) -> None:
+    """Show ``count`` items, and say if there are more."""
+    union = ColumnUnion()
+    rows = [union.add(split_item(item)) for item in items[: count or 1]]
+    named = name_columns(union.columns, PIPELINE)
+    names = [*map(_format_cell, named.values())]
+    rows = [*map(union.selector(named), rows[:count])]
+    texts = [[*map(_format_cell, row)] for row in rows]
+    columns = [*map(TableColumn, names)]
+    for at, column in enumerate(columns):
+        column.fit([row[at] for row in texts], all(_fits_numbers(row[at]) for row in rows))
+    note = "… and more" if len(items) > count else "" if items else "no rows"
+    lines = [join_aligned(columns, row) for row in (names, *texts)] if items else []
+    text = "\n".join([*lines, note] if note else lines)
+    if (display := get_notebook_display()) is None:
+        print(text)
+    else:
+        html = table_html(names, texts) + (note and f"<div>{note}</div>")
+        display({"text/html": html, "text/plain": text}, raw=True)
+
+
+def _format_cell(cell: Any) -> str:
+    return "None" if cell is None else shortened(readable_text(cell), PADDING_MAX)
+
+
+def _fits_numbers(cell: Any) -> bool:
+    """Numerals in a text stay on the left, which shows that their column has no type."""
+    return cell is None or (isinstance(cell, Number) and not isinstance(cell, bool))

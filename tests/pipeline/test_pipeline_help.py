@@ -1,0 +1,54 @@
+"""Each method of a pipeline has an example that runs, and foreign names lead to ours."""
+
+import ast
+import doctest
+import inspect
+
+import pytest
+
+from map_reduce import Pipeline, reducers
+from map_reduce.client.pipeline.foreign_names import ADVICE
+
+METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
+PACKAGES = {"to_arrow": "pyarrow", "to_pandas": "pandas", "map_batches": "pandas"}
+
+
+@pytest.mark.parametrize("name", ["Pipeline", *METHODS])
+def test_the_example_of_a_docstring_runs(server, name, tmp_path, monkeypatch):
+    if name in PACKAGES:
+        pytest.importorskip(PACKAGES[name])
+    monkeypatch.chdir(tmp_path)
+    text = inspect.getdoc(Pipeline if name == "Pipeline" else getattr(Pipeline, name))
+    assert name == "Pipeline" or f".{name}(" in "".join(
+        example.source for example in doctest.DocTestParser().get_examples(text)
+    ), "it has no example"
+    examples = doctest.DocTestParser().get_doctest(text, {"server": server}, name, None, 0)
+    failed, attempted = doctest.DocTestRunner().run(examples)
+    assert attempted
+    assert not failed
+
+
+def test_a_foreign_name_says_what_to_write(read):
+    with pytest.raises(AttributeError, match=r"no attribute 'union'; write concat\(other\)"):
+        read([1]).union(read([2]))
+
+
+@pytest.mark.parametrize("name", ["head", "nonsense", "_repr_html_", "__deepcopy__"])
+def test_probes_find_nothing(read, name):
+    assert not hasattr(read([1]), name)
+
+
+def test_the_advice_fits_the_methods(read):
+    assert not {*ADVICE} & {*METHODS}
+    names = {"reducers": reducers, "function": str, "other": read([])}
+    for advice in {*ADVICE.values()}:
+        for call in ast.walk(ast.parse(advice)):
+            if isinstance(call, ast.Call) and isinstance(call.func, ast.Name | ast.Attribute):
+                name = getattr(call.func, "id", None) or call.func.attr
+                if name in ("function", "float", "values", "quantile"):
+                    continue
+                arguments = ast.unparse(call).removeprefix(ast.unparse(call.func))
+                method = getattr(read([]), name)
+                is_step = inspect.signature(method).return_annotation.startswith("Pipeline[")
+                check = method if is_step else inspect.signature(method).bind
+                eval(f"check{arguments}", {**names, "check": check})

@@ -1,0 +1,101 @@
+"""``reduce`` folds the items in their order, and ``show`` prints the first ones."""
+
+import operator
+from decimal import Decimal
+
+import pytest
+
+from map_reduce import Options, reducers
+from map_reduce.client.pipeline import showing
+from map_reduce.errors import FunctionError, InputError, JobError, MapReduceWarning
+
+
+@pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
+def test_reduce_keeps_the_order_and_uses_initial_once(read, options):
+    initial = ["first"]
+    lists = read(range(6000), options=options).map(lambda n: [n])
+    assert lists.reduce(operator.iadd, initial=initial) == ["first", *range(6000)]
+    assert initial == ["first"]
+
+
+def test_tasks_fold_their_parts(read, server, monkeypatch):
+    started = []
+    numbers = read(range(20_000))
+    monkeypatch.setattr(numbers._runner, "_on_start", started.append)
+    assert numbers.reduce(max) == 19_999
+    assert started[0]._monitor.status().figures.shuffled_bytes < 10_000
+
+
+def test_reduce_without_items(read):
+    assert read([]).reduce(operator.add, initial=None) is None
+    with pytest.raises(InputError, match=r"no items.*initial=0"):
+        read([]).reduce(operator.add)
+
+
+def test_a_failure_of_reduce_names_it(read):
+    with pytest.raises(TypeError, match=r"reduce\(add\) at test_reduce_and_show"):
+        read([1, "a"]).reduce(operator.add)
+
+
+def test_a_failure_of_reduce_is_not_skipped(read):
+    numbers = read([1], options=Options(on_bad_record="skip:5"))
+    with pytest.raises(JobError, match="TypeError"), pytest.warns(MapReduceWarning):
+        numbers.reduce(operator.add, initial="a")
+    mixed = read([*range(3000), "a", *range(3000)], options=Options(on_bad_record="skip:5"))
+    with pytest.raises(TypeError):
+        mixed.reduce(operator.add)
+
+
+@pytest.mark.parametrize(
+    ("function", "advice"),
+    [
+        (reducers.mean, r"aggregate\(total=\(lambda item: item, reducers.mean\)\)"),
+        (sum, r"reduce_by_key\(reducers.sum\)"),
+        (lambda word, values: 0, "belongs in reduce_by_key"),
+        (lambda items: 0, r"takes \(items\)"),
+    ],
+)
+def test_advice_for_other_kinds_of_functions(read, function, advice):
+    with pytest.raises(FunctionError, match=advice):
+        read([1]).reduce(function)
+
+
+def test_show_aligns_the_cells(read, capsys):
+    rows = [
+        {"city": "東京", "zip": "7", "amount": Decimal("10.50")},
+        {"city": "a\n\x1b", "zip": "0150", "amount": None},
+        {"city": "", "zip": "1", "amount": 3, "note": "x" * 100},
+        {"hidden": 1},
+    ]
+    read(rows).show(3)
+    assert capsys.readouterr().out.splitlines() == [
+        "city     zip   amount  note",
+        "東京     7      10.50  None",
+        r"a\n\x1b  0150    None  None",
+        "         1          3  " + "x" * 59 + "…",
+        "… and more",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("items", "count", "text"),
+    [
+        ([], 10, "no rows\n"),
+        ([("a", 1)], 1, "key  value\na        1\n"),
+        ([("a", 1)], 0, "key  value\n… and more\n"),
+        ([({"id": 1}, {"id": 2})], 1, "id  id_right\n 1         2\n"),
+    ],
+)
+def test_show_has_the_columns_of_saved_files(capsys, items, count, text):
+    showing.show_items(items, count)
+    assert capsys.readouterr().out == text
+
+
+def test_show_in_a_notebook(monkeypatch, capsys):
+    shown = []
+    monkeypatch.setattr(showing, "get_notebook_display", lambda: lambda d, raw: shown.append(d))
+    showing.show_items([{"<a>": "<b>"}, {}], 1)
+    assert shown[0]["text/html"] == (
+        "<table><tr><th>&lt;a&gt;</th></tr><tr><td>&lt;b&gt;</td></tr></table><div>… and more</div>"
+    )
+    assert not capsys.readouterr().out
