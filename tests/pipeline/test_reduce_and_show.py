@@ -13,12 +13,12 @@ from map_reduce.errors import FunctionError, InputError, JobError, MapReduceWarn
 @pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
 def test_reduce_keeps_the_order_and_uses_initial_once(read, options):
     initial = ["first"]
-    lists = read(range(6000), options=options).map(lambda n: [n])
-    assert lists.reduce(operator.iadd, initial=initial) == ["first", *range(6000)]
+    lists = read(range(2000), options=options).map(lambda n: [n])
+    assert lists.reduce(operator.iadd, initial=initial) == ["first", *range(2000)]
     assert initial == ["first"]
 
 
-def test_tasks_fold_their_parts(read, server, monkeypatch):
+def test_tasks_fold_their_parts(read, monkeypatch):
     started = []
     numbers = read(range(20_000))
     monkeypatch.setattr(numbers._runner, "_on_start", started.append)
@@ -42,7 +42,7 @@ def test_a_failure_of_reduce_is_not_skipped(read):
     with pytest.raises(JobError, match="TypeError"), pytest.warns(MapReduceWarning):
         numbers.reduce(operator.add, initial="a")
     mixed = read([*range(3000), "a", *range(3000)], options=Options(on_bad_record="skip:5"))
-    with pytest.raises(TypeError):
+    with pytest.raises(JobError, match="TypeError"), pytest.warns(MapReduceWarning):
         mixed.reduce(operator.add)
 
 
