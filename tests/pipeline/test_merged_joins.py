@@ -2,7 +2,10 @@
 
 import pytest
 
-from map_reduce.errors import MapReduceError
+from map_reduce import JsonLines, Options, Parquet
+from map_reduce.client.pipeline.known_columns import find_columns
+from map_reduce.errors import MapReduceError, MapReduceWarning
+from map_reduce.jobs.scheduling import stages
 from map_reduce.execution.pipeline.merged_rows import MergeRows
 
 
@@ -48,3 +51,82 @@ def test_items_that_are_not_dicts(read):
     with pytest.raises(MapReduceError, match=r"needs dicts, but the right item is \(1, 2\)") as got:
         joined.collect()
     assert "merge of join('k') at test_merged_joins.py" in str(got.value)
+
+
+@pytest.fixture(params=["broadcast", "shuffled"])
+def either_way(request, monkeypatch):
+    if request.param == "shuffled":
+        monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
+
+
+def in_order(pipeline):
+    """Return the rows as lists of their cells, since the order of the columns counts."""
+    return sorted(([*row.items()] for row in pipeline.collect()), key=repr)
+
+
+def rows(names, *cells):
+    return sorted(([*zip(names.split(), row, strict=True)] for row in cells), key=repr)
+
+
+@pytest.mark.parametrize("seed", [None, 1])
+def test_a_missing_side_has_none_in_all_its_columns(read, either_way, seed):
+    left = read([{"n": "a", "k": 1}, {"n": "b", "k": 2}], options=Options(seed=seed))
+    right = read([{"k": 1, "n": "x"}, {"k": 3, "n": "y"}, {"k": None, "rare": 0}])
+    both, only_left = ("a", 1, "x", None), ("b", 2, None, None)
+    only_right = (None, 3, "y", None), (None, None, None, 0)
+    names = "n k n_right rare"
+    assert in_order(left.join(right, "k", "left", merge=True)) == rows(names, both, only_left)
+    outer = left.join(right, "k", "outer", merge=True)
+    assert in_order(outer) == rows(names, both, only_left, *only_right)
+
+
+def test_a_right_join_without_a_match(read, either_way):
+    joined = read([{"k": 1, "a": 2}]).join(read([{"b": 4, "k": 3}]), "k", "right", merge=True)
+    assert in_order(joined) == rows("k a b", (3, None, 4))
+
+
+def test_columns_outlast_the_thinning_of_samples(read, monkeypatch):
+    monkeypatch.setattr(stages, "SAMPLES_MAX", 1)
+    right = read([{"k": 1}]).concat(read([{"k": 2, "late": 0}]))
+    joined = read([{"k": 1}]).join(right, "k", "outer", merge=True)
+    assert in_order(joined) == rows("k late", (1, None), (2, 0))
+
+
+def test_a_file_with_only_a_header_has_columns(read, either_way, tmp_path):
+    (tmp_path / "empty.csv").write_text("k,city\n")
+    empty = read(tmp_path / "empty.csv")
+    joined = read([{"k": "1"}]).join(empty, "k", "left", merge=True)
+    assert joined.collect() == [{"k": "1", "city": None}]
+
+
+def test_the_columns_that_are_known_without_rows(read, tmp_path):
+    pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    (tmp_path / "year=1").mkdir()
+    table = pyarrow.table({"k": [1], "a": [2]})[:0]
+    parquet.write_table(table, tmp_path / "year=1" / "empty.parquet")
+    (tmp_path / "rows.jsonl").write_text('{"k": 1, "a": 2}\n')
+    lines = read(JsonLines(tmp_path / "rows.jsonl"))
+    for pipeline, names in [
+        (read(Parquet(tmp_path / "year=1" / "empty.parquet")), "k a year"),
+        (read(Parquet(tmp_path / "year=1" / "empty.parquet", columns=["a"])), "a"),
+        (read(table).concat(read([{"b": 1}])), "k a b"),
+        (lines.filter(bool).sort("k").distinct().join(lines, "k", "anti"), "k a"),
+        (lines.join(lines, "k", merge=True), "k a a_right"),
+        (lines.map(dict), ""),
+    ]:
+        assert find_columns(pipeline._step) == tuple(names.split())
+
+
+def test_unknown_columns_are_told(read):
+    with pytest.warns(MapReduceWarning, match="the right side has no rows.*select"):
+        assert read([{"k": 1}]).join(read([]), "k", "left", merge=True).collect() == [{"k": 1}]
+
+
+def test_the_cache_keeps_the_columns(read, either_way):
+    left = read([{"k": 1}], options=Options(cache=True))
+    joined = left.join(read([{"k": 2, "a": 3}]), "k", "left", merge=True)
+    assert joined.collect() == joined.collect() == [{"k": 1, "a": None}]
+
+
+def test_a_semi_join_has_nothing_to_merge(read):
+    assert read([(1, 2)]).join(read([(1, 3)]), 0, "semi", merge=True).collect() == [(1, 2)]

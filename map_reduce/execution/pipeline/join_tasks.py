@@ -1,0 +1,94 @@
+"""Holds what a worker prepares once for the tasks of a join: its table, the columns for a merge
+(``side_columns.py``), and the checks of its keys (``text_traps.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from map_reduce.execution.pipeline import joins, plan, side_columns, text_traps
+from map_reduce.execution.pipeline.keys import KeyFunction
+from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
+from map_reduce.execution.pipeline.text_traps import has_empty_cell
+
+
+class BroadcastJoin:
+    """The side of a join that every worker has. ``key`` is its key, as the user has given it."""
+
+    def __init__(self, operation: plan.ProbeBroadcast, key: Any, path: Path) -> None:
+        self._key = key
+        if isinstance(operation, plan.ProbeRows):
+            self._table, self._blank = side_columns.read_table_and_columns(path)
+        else:
+            self._table = read_table(path)
+        keys = self._table.first
+        self._some_keys = [*islice(keys, 0, None, len(keys) // text_traps.KEYS_MAX + 1)]
+        has_tuples = any(type(key) is tuple for key in self._some_keys)
+        self._empty_keys = {*filter(has_empty_cell, keys)} if has_tuples else keys.keys() & {""}
+
+    def begin_task(
+        self, operation: plan.ProbeBroadcast
+    ) -> tuple[joins.ItemExpander, Callable[[], None]]:
+        """Return the function that joins an item, and one to call after the last item."""
+        seen: list[Any] = []
+        get_key = joins.join_key_function(operation.key, seen)
+        if self._empty_keys:
+            get_key = self._watch_empty_keys(get_key, operation.label.text)
+        probe = joins.make_probe(operation, self._table, get_key)
+        if isinstance(operation, plan.ProbeRows):
+            blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
+            probe = side_columns.with_blanks(probe, blanks)
+        return probe, partial(self._check_keys, operation, seen)
+
+    def _watch_empty_keys(self, get_key: KeyFunction, where: str) -> KeyFunction:
+        untold = self._empty_keys
+
+        def watched(item: Any) -> Any:
+            nonlocal untold
+            if (key := get_key(item)) in untold:
+                text_traps.tell(text_traps.describe_empty_match(key, self._key, where))
+                untold = set()
+            return key
+
+        return watched
+
+    def _check_keys(self, operation: plan.ProbeBroadcast, seen: list[Any]) -> None:
+        order = 1 if operation.is_left else -1
+        lefts, rights = (seen, self._some_keys)[::order]
+        keys = (text_traps.as_written(operation.key), self._key)[::order]
+        text_traps.tell(text_traps.check_join_keys(lefts, rights, keys, operation.label.text))
+
+
+class ShuffledJoin:
+    """The samples of both sides of a join. ``keys`` are as the user has given them."""
+
+    def __init__(
+        self, output: plan.JoinGroups, keys: Sequence[Any], samples: Mapping[int, Path]
+    ) -> None:
+        self._output, self._key, where = output, keys[0], output.label.text
+        paths = [samples[side] for side in output.sides]
+        lefts, rights = ([key for key, weight in read_sample(path) if weight] for path in paths)
+        some = text_traps.spread(lefts), text_traps.spread(rights)
+        self._warnings = text_traps.check_join_keys(*some, keys, where)
+        for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
+            self._warnings += text_traps.describe_empty_match(key, keys[0], where)  # it can be hot
+        if isinstance(output, plan.JoinRows):
+            self._seen = [*map(side_columns.read_noted_columns, paths)]
+
+    def begin_task(self) -> Callable[[Any, list[Any]], Iterator[Any]]:
+        """Return the reduce function."""
+        output, how = self._output, self._output.how
+        text_traps.tell(self._warnings)
+
+        def join(key: Any, values: list[Any]) -> Iterator[Any]:
+            if has_empty_cell(key) and values[0][0] != values[-1][0]:  # the tags of both sides
+                text_traps.tell(text_traps.describe_empty_match(key, self._key, output.label.text))
+            return joins.join_group(how, key, values)
+
+        if not isinstance(output, plan.JoinRows):
+            return join
+        blanks = side_columns.choose_blanks(self._seen, output.known, output.label)
+        return partial(side_columns.group_with_blanks, join, blanks)

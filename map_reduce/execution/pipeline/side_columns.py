@@ -1,0 +1,105 @@
+"""Finds the columns of a side that can be missing in a join with ``merge=True``.
+
+They are all names that any row of the side has, in the order of their first appearance. If the side
+is broadcast, each worker sees all of its rows. If it is shuffled, the tasks that store it add their
+names to their samples of keys. The join passes the columns on as a third element of each pair.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.execution.pipeline.outputs import SamplingWriter
+from map_reduce.execution.pipeline.plan import KnownColumns
+from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample, read_table
+from map_reduce.execution.placed import Placed, without_place
+from map_reduce.execution.places import digest_text
+from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
+from map_reduce.execution.shuffle.serialization import dump_lists
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.messages.work import OutputPart
+from map_reduce.util.user_warnings import warn
+from map_reduce.writers.columns import columns_of_names
+
+BlankRow = dict[Any, None]
+"""None for each column of a side."""
+
+
+class _NotedNames(NamedTuple):
+    """An entry of a sample. It stands for no pairs, so it is never a hot key."""
+
+    names: tuple[Any, ...]
+
+
+def _add_names(blank: BlankRow, items: list[Any]) -> None:
+    if items and type(items[0]) is Placed:
+        items = [*map(without_place, items)]
+    rows = (item for item in items if type(item) is dict or isinstance(item, Mapping))
+    blank.update(dict.fromkeys(chain.from_iterable(rows)))
+
+
+class RowSamplingWriter(SamplingWriter):
+    """Adds the names of its rows to the sample."""
+
+    def __init__(self, path: Path, *, digests: bool = True) -> None:
+        super().__init__(path, digests=digests)
+        self._blank: BlankRow = {}
+
+    def flush(self) -> None:
+        _add_names(self._blank, self.values)
+        super().flush()
+
+    def sample(self) -> OutputPart:
+        """Its ``columns`` tell the master which samples it must not leave out."""
+        part, names = super().sample(), sorted(map(ascii, self._blank))
+        if len(names) > PART_COLUMNS_MAX:
+            names = [digest_text(" ".join(names)).hex()]
+        noted = dump_lists([_NotedNames(tuple(self._blank))], [0])
+        return replace(part, inline=part.inline + noted, columns=columns_of_names(names))
+
+
+def read_noted_columns(sample: Path) -> BlankRow:
+    """Return the columns that the tasks have added to their samples."""
+    noted = (key.names for key, _ in read_sample(sample) if type(key) is _NotedNames)
+    return dict.fromkeys(chain.from_iterable(noted))
+
+
+def read_table_and_columns(path: Path) -> tuple[JoinTable, BlankRow]:
+    """Return the table of a side, and its columns. Rows without a key count only for these."""
+    blank: BlankRow = {}
+    table = read_table(path, lambda items: _add_names(blank, items))
+    table.first.pop(None, None)
+    table.later.pop(None, None)
+    return table, blank
+
+
+def choose_blanks(
+    seen: Iterable[BlankRow], known: KnownColumns, label: StepLabel
+) -> tuple[BlankRow, ...]:
+    """Return the blank row of each side; an empty one if the side cannot be missing."""
+    blanks = []
+    for side, blank, names in zip(("left", "right"), seen, known, strict=True):
+        blanks.append({} if names is None else blank or dict.fromkeys(names))
+        if names is not None and not blanks[-1]:
+            warn(
+                f"{label.text}: the {side} side has no rows, so its columns are unknown, and the "
+                'merged rows lack them. End that side with select("a", "b", …) to name them'
+            )
+    return tuple(blanks)
+
+
+def with_blanks(join: Callable[..., Any], blanks: tuple[BlankRow, ...]) -> Callable[..., Any]:
+    """Return a probe whose pairs have the blank rows as a third element."""
+    return lambda item: [(left, right, blanks) for left, right in join(item)]
+
+
+def group_with_blanks(
+    join: Callable[..., Any], blanks: tuple[BlankRow, ...], key: Any, values: list[Any]
+) -> Iterator[Any]:
+    """Do the same for the pairs of a group, which need not fit in memory."""
+    return ((left, right, blanks) for left, right in join(key, values))
