@@ -6,9 +6,9 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce import Options
+from map_reduce import Options, reducers
 from map_reduce.errors import MapReduceWarning
-from map_reduce.execution.pipeline.text_traps import check_join_keys, check_ranking
+from map_reduce.util.text_traps import check_join_keys, check_ranking
 from map_reduce.jobs.scheduling import stages
 
 DAY, NAIVE = date(2024, 1, 1), datetime(2024, 1, 1)
@@ -97,3 +97,12 @@ def test_rankings(read, seed):
         assert first == rows[:1]
         assert "'9' ranks above '25'" in text
         assert 'types={"n": int}' in text
+
+
+def test_figures(read):
+    amounts = read(column("n", ["9", "100", "25"]))
+    figures = {"most": ("n", reducers.max), "long": ("n", reducers.top(1, key=len))}
+    result, [text] = told(amounts.aggregate(**figures, first=("n", reducers.first)).collect)
+    assert result == [{"most": "9", "long": ["100"], "first": "9"}]
+    assert "the figure 'most'" in text
+    assert 'types={"n": int}' in text

@@ -9,10 +9,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.pipeline import joins, plan, side_columns, text_traps
-from map_reduce.execution.pipeline.keys import KeyFunction
+from map_reduce.execution.pipeline import joins, plan, side_columns
+from map_reduce.util import text_traps
+from map_reduce.execution.pipeline.keys import KeyFunction, as_written
 from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
-from map_reduce.execution.pipeline.text_traps import has_empty_cell
+from map_reduce.util.text_traps import has_empty_cell
 
 
 class BroadcastJoin:
@@ -58,7 +59,7 @@ class BroadcastJoin:
     def _check_keys(self, operation: plan.ProbeBroadcast, seen: list[Any]) -> None:
         order = 1 if operation.is_left else -1
         lefts, rights = (seen, self._some_keys)[::order]
-        keys = (text_traps.as_written(operation.key), self._key)[::order]
+        keys = (as_written(operation.key), self._key)[::order]
         text_traps.tell(text_traps.check_join_keys(lefts, rights, keys, operation.label.text))
 
 
