@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce import JsonLines, Options, Parquet
+from map_reduce import JsonLines, Options, Parquet, reducers
 from map_reduce.client.pipeline.known_columns import find_columns
 from map_reduce.errors import MapReduceError, MapReduceWarning
 from map_reduce.jobs.scheduling import stages
@@ -113,6 +113,8 @@ def test_the_columns_that_are_known_without_rows(read, tmp_path):
         (lines.filter(bool).sort("k").distinct().join(lines, "k", "anti"), "k a"),
         (lines.join(lines, "k", merge=True), "k a a_right"),
         (lines.map(dict), ""),
+        (lines.map(dict).select("a", b="k").assign(c="a").limit(1), "a b c"),
+        (lines.aggregate("k", n=reducers.count).persist(), "k n"),
     ]:
         assert find_columns(pipeline._step) == tuple(names.split())
 

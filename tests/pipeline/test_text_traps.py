@@ -92,6 +92,7 @@ def test_rankings(read, seed):
         lambda: amounts.top(1, "n"),
         lambda: amounts.sort("n", reverse=True).take(1),
         lambda: amounts.sort("n", reverse=True).collect()[:1],
+        lambda: amounts.sort("n", reverse=True).limit(1).collect(),
     ):
         first, [text] = told(action)
         assert first == rows[:1]

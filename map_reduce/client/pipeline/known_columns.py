@@ -14,7 +14,7 @@ from map_reduce.client.inputs.files.cutting import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import InputError
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows, name_right_columns
 from map_reduce.files import Files
 from map_reduce.readers.kinds import get_record_kind
@@ -29,7 +29,7 @@ BEGINNING_BYTES = 1 << 13
 DEPTH_MAX = 100
 """Steps are not followed further back than this, since a loop can add thousands."""
 
-_KEEPING_STEPS = (steps.SortStep, steps.DistinctStep, steps.RebalanceStep, steps.SampleStep)
+_KEEPING_STEPS = (steps.SortStep, steps.DistinctStep, steps.RebalanceStep, steps.SampleStep, steps.LimitStep, steps.PersistStep)
 
 
 def find_columns(last: steps.Step) -> ColumnNames:
@@ -52,6 +52,14 @@ def find_columns(last: steps.Step) -> ColumnNames:
             left, right = (of_step(side, depth) for side in step.inputs[0].inputs)
             added = (name for _, name in name_right_columns(left, right, function.shared))
             return (*left, *added) if left and right else ()
+        if isinstance(function, rows.SelectColumns):
+            return function.names
+        if isinstance(function, rows.AssignColumns):
+            earlier = of_step(step.inputs[0], depth)
+            return _unite([earlier, function.names]) if earlier else ()
+        if isinstance(function, rows.GroupAsRow) and isinstance(step.inputs[0], steps.ReduceStep):
+            keys = (function.key,) if isinstance(function.key, str) else function.key
+            return (*keys, *(figure.name for figure in step.inputs[0].reduce.figures))
         keeps_rows = (
             isinstance(step, _KEEPING_STEPS)
             or isinstance(operation, plan.FilterItems)
@@ -74,11 +82,9 @@ def read_columns(data: Any) -> ColumnNames:
     """
     if isinstance(data, list | tuple):
         return tuple(data[0]) if data and isinstance(data[0], Mapping) else ()
-    if (names := getattr(data, "column_names", None) or getattr(data, "columns", None)) is not None:
-        if len(names) or not isinstance(data, Files):
-            return tuple(names)
-    if not isinstance(data, Files):
-        return ()
+    given = tuple(getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ()))
+    if given or not isinstance(data, Files):
+        return given
     with no_warnings(), suppress(InputError, OSError):  # the job reads the files, and reports these
         files = describe_input(data, skip_unreadable=True)
         assert isinstance(files, FileInput)
