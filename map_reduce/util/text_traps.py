@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.user_warnings import Warnings, warn
-from map_reduce.util.written_numbers import UNKNOWN_VALUE, parse_number
+from map_reduce.util.written_numbers import EITHER, UNKNOWN_VALUE, parse_number
 
 KEYS_MAX = 256
 """A check looks at about this many keys."""
@@ -142,7 +142,7 @@ def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
     for cell in cells:
         if type(cell) is str and re.fullmatch(_NUMERAL, cell):
             try:
-                numbers[cell] = parse_number(cell)
+                numbers[cell] = parse_number(cell, EITHER if "," in cell else ".")
             except ValueError:  # such as 1.2.3, or 1,234 with either mark
                 continue
         elif not (cell is None or (type(cell) is str and re.fullmatch(UNKNOWN_VALUE, cell))):
