@@ -106,7 +106,7 @@ def has_empty_cell(key: Any) -> bool:
 
 
 def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
-    """Return the warning for a ``value`` of the key that has an empty cell, and is on both sides."""
+    """Return the warning for a ``value`` of the key, on both sides, with an empty cell."""
     cells = value if type(value) is tuple else (value,)
     name = _name_column(key, next(at for at, cell in enumerate(cells) if cell in _EMPTY))
     text = (

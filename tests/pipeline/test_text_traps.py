@@ -96,7 +96,7 @@ def test_rankings(read, seed):
     ):
         first, [text] = told(action)
         assert first == rows[:1]
-        assert "'9' ranks above '25'" in text
+        assert "'25' ranks above '100'" in text
         assert 'types={"n": int}' in text
 
 
