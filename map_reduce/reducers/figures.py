@@ -30,9 +30,13 @@ from map_reduce.reducers.ready_made import (
     SeveralValues,
     _CountPart,
 )
+from map_reduce.util import text_traps
 
 ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
 """For parts that are not merged. Fewer rows are sent faster as they are."""
+
+CHECKED_VALUES_MAX = 1024
+"""A worker looks for numerals in about this many values of a figure that ranks them."""
 
 NO_ROW = None
 """A value that stands for no row. It makes a group exist."""
@@ -57,6 +61,12 @@ class Figure(NamedTuple):
     def combines(self) -> bool:
         return isinstance(self.reducer, Reducer) and self.reducer.combines
 
+    @property
+    def ranks(self) -> bool:
+        """Whether it compares the values themselves."""
+        name = self.reducer.name if isinstance(self.reducer, Reducer) else ""
+        return name in ("min", "max", "top", "bottom") and not getattr(self.reducer, "key", None)
+
 
 class _FiguresPart(Part):
     """A list of values, or of combined values, for each figure."""
@@ -71,6 +81,7 @@ class FiguresReducer(Reducer):
         combining = [figure.combines for figure in figures]
         self._merges_parts = all(combining)
         self.combines = self._merges_parts or any(combining)
+        self._unchecked = [CHECKED_VALUES_MAX * figure.ranks for figure in figures]
 
     def __repr__(self) -> str:
         return f"the figures {', '.join(figure.name for figure in self.figures)}"
@@ -108,7 +119,16 @@ class FiguresReducer(Reducer):
                 own += [value for row in run if (value := row[position]) is not None]
             else:
                 own += [row[position] for row in run]
+        if self._unchecked[number] > 0 and len(own) > 1:
+            self._check_ranking(number, own)
         return own
+
+    def _check_ranking(self, number: int, values: list[Any]) -> None:
+        figure, some = self.figures[number], text_traps.spread(values)
+        self._unchecked[number] -= len(some)
+        cells = (value for value in some if not isinstance(value, Part))
+        where = f"the figure {figure.name!r} of aggregate"
+        text_traps.tell(text_traps.check_ranking(cells, figure.column or None, where))
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         if self._merges_parts:

@@ -136,6 +136,11 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
     return ()
 
 
+def check_best(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
+    """Warn as :func:`check_ranking` does, for the (key, item) pairs of ``top``."""
+    tell(check_ranking([pair[0] for pair in spread(pairs)], key, where))
+
+
 def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
     """Return the number of each cell, if all that are not missing are numerals."""
     numbers: dict[str, float] = {}

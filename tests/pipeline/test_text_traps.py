@@ -8,8 +8,8 @@ import pytest
 
 from map_reduce import Options, reducers
 from map_reduce.errors import MapReduceWarning
-from map_reduce.util.text_traps import check_join_keys, check_ranking
 from map_reduce.jobs.scheduling import stages
+from map_reduce.util.text_traps import check_join_keys, check_ranking
 
 DAY, NAIVE = date(2024, 1, 1), datetime(2024, 1, 1)
 AWARE = NAIVE.replace(tzinfo=timezone.utc)

@@ -101,6 +101,13 @@ def merge_pair(pair):
     return (pair[0] or pair[1])[0], digest((left, right))
 
 
+def unmerge(row):
+    """Return what merge_pair gives for the pair that the row was made of."""
+    assert [*row] == ["key", "number", "number_right"]
+    key, *numbers = row.values()
+    return key, digest(-1 if number is None else number for number in numbers)
+
+
 class _Drawer:
     def __init__(self, server, seed, sizes):
         self.server, self.sizes = server, sizes
@@ -295,7 +302,12 @@ class _Drawer:
         pipeline = left.pipeline.join(right.pipeline, on=self.counted(key_of), how=how)
         items = join_lists(left.items, right.items, how)
         calls = len(left.items) + len(right.items)
-        if how not in ("semi", "anti"):
+        if how not in ("semi", "anti") and calls % 3 == 1:
+            lefts, rights = (side.pipeline.select(key=0, number=1) for side in (left, right))
+            pipeline = lefts.join(rights, on="key", how=how, merge=True).map(self.counted(unmerge))
+            items = [*map(merge_pair, items)]
+            calls = len(items)
+        elif how not in ("semi", "anti"):
             pipeline, items = pipeline.map(self.counted(merge_pair)), [*map(merge_pair, items)]
             calls += len(items)
         return Case(pipeline, items, False, left.calls | right.calls | {self.name: calls})

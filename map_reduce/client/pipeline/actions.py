@@ -9,6 +9,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from itertools import islice
 from typing import Any, Generic, Literal, TypeVar
 
 from map_reduce.client.pipeline import explain, placing, steps
@@ -31,6 +32,7 @@ from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
+from map_reduce.util import text_traps
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
@@ -286,21 +288,23 @@ class Actions(Generic[T_co]):
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
-        best: list[tuple[Any, Any]] = []
         with one_run():
             last = self._with_earlier_runs(as_rows(last, key, self._runner.open_source))
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
             handle = self._runner.start(planned, self._options)
+            pairs, where = handle.stream(), f"{action.name} at {action.place}"
+            best = [*islice(pairs, text_traps.KEYS_MAX)]
+            text_traps.check_best(best, key, where)  # each task can have had too few
         try:
-            for pair in handle.stream():
+            for pair in pairs:
                 best.append(pair)
                 if len(best) > 2 * count:
                     best = choose_best(best, count, reverse)
             return [item for _, item in choose_best(best, count, reverse)]
         except IncomparableError as error:
             handle.release()
-            raise BadKeyError(f"the keys {error}\n  in {action.name} at {action.place}") from None
+            raise BadKeyError(f"the keys {error}\n  in {where}") from None
 
 
 def _has_limit_or_persist(last: steps.Step) -> bool:

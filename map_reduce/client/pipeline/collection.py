@@ -14,6 +14,8 @@ from collections.abc import (
 )
 from typing import Any, Literal, TypeVar, get_args, overload
 
+from msgspec.structs import replace
+
 from map_reduce import maps, reducers
 from map_reduce.calls import Retry
 from map_reduce.client.inputs.describe import list_inputs
@@ -593,6 +595,12 @@ class Pipeline(Actions[T_co]):
             return pairs
         from map_reduce.execution.pipeline.merged_rows import MergeRows
 
+        left, right = pairs._step.inputs
+        blank_sides = (
+            left if how in ("right", "outer") else None,
+            right if how in ("left", "outer") else None,
+        )
+        pairs._step = replace(pairs._step, blank_sides=blank_sides)
         return pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:

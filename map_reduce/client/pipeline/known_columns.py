@@ -29,7 +29,14 @@ BEGINNING_BYTES = 1 << 13
 DEPTH_MAX = 100
 """Steps are not followed further back than this, since a loop can add thousands."""
 
-_KEEPING_STEPS = (steps.SortStep, steps.DistinctStep, steps.RebalanceStep, steps.SampleStep, steps.LimitStep, steps.PersistStep)
+_KEEPING_STEPS = (
+    steps.SortStep,
+    steps.DistinctStep,
+    steps.RebalanceStep,
+    steps.SampleStep,
+    steps.LimitStep,
+    steps.PersistStep,
+)
 
 
 def find_columns(last: steps.Step) -> ColumnNames:
@@ -82,7 +89,9 @@ def read_columns(data: Any) -> ColumnNames:
     """
     if isinstance(data, list | tuple):
         return tuple(data[0]) if data and isinstance(data[0], Mapping) else ()
-    given = tuple(getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ()))
+    given = tuple(
+        getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
+    )
     if given or not isinstance(data, Files):
         return given
     with no_warnings(), suppress(InputError, OSError):  # the job reads the files, and reports these

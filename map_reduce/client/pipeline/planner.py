@@ -1,4 +1,4 @@
-"""Turns the steps of a pipeline into a plan. The planner is pure: it reads and runs nothing.
+"""Turns the steps of a pipeline into a plan. The planner is pure: it asks only ``SourceFacts``.
 
 The items of each step are a *flow*: some feeds whose operations have not run yet. Most steps only
 add an operation to these feeds, which is how neighbouring steps are fused. A stage is cut
@@ -28,7 +28,7 @@ from collections.abc import Iterable
 from itertools import count
 from typing import NamedTuple, TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import ConfigError, shortened
@@ -257,17 +257,24 @@ class _Planner:
             for side in (0, 1)
         )
         both = _unless_broadcast(_merge(right, left), unless)  # a key's right items come first
-        shuffled = self._cut(both, step, plan.JoinGroups(step.how, numbers))
+        groups, known = plan.JoinGroups(step.how, numbers), _find_known_columns(step)
+        shuffled = self._cut(
+            both, step, plan.JoinRows(step.how, numbers, known) if known else groups
+        )
         if small is None:
             return shuffled
 
         probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], small_stage)
+        probe = plan.ProbeRows(**asdict(probe), known=known) if known else probe
         return _merge(self._add(_if_broadcast(sides[other], small_stage), step, probe), shuffled)
 
     def _store_side(self, step: steps.JoinStep, side: int, flow: _Flow) -> _Flow:
-        keys = plan.KeyForJoin(step.how, side == 0, step.keys[side])
+        how, output = step.how, plan.StorePairs()
+        if step.blank_sides[side] is not None:  # even its rows without a key show its columns
+            how, output = "outer", plan.StoreRows()
+        keys = plan.KeyForJoin(how, side == 0, step.keys[side])
         name = f"{('left', 'right')[side]} side of {step.name}"
-        return self._cut(self._add(flow, step, keys), step, plan.StorePairs(), name)
+        return self._cut(self._add(flow, step, keys), step, output, name)
 
     def _add(self, flow: _Flow, step: steps.Step, operation: ItemOperation) -> _Flow:
         """Fuse an operation with those of the flow."""
@@ -346,6 +353,15 @@ def _side_to_broadcast(step: steps.JoinStep) -> int | None:
         left, right = map(_input_bytes, step.inputs)
         return 0 if left < right else 1
     return {"outer": None, "right": 0}.get(step.how, 1)
+
+
+def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
+    """Return () if the join needs no columns."""
+    if step.blank_sides == (None, None):
+        return ()
+    from map_reduce.client.pipeline.known_columns import find_columns
+
+    return tuple(None if side is None else find_columns(side) for side in step.blank_sides)
 
 
 def _input_bytes(last: steps.Step) -> float:

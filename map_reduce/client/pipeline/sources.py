@@ -78,6 +78,12 @@ class PipelineSource:
             return list_inferred_types([with_types(None, describe_input(data, True))])
         return list_inferred_types([data.as_source()]) if isinstance(data, Dataset) else ()
 
+    def column_names(self) -> tuple[Any, ...]:
+        """Return the names in its header or schema; () if they are unknown."""
+        from map_reduce.client.pipeline.known_columns import read_columns
+
+        return read_columns(self._data)
+
     def as_table(self, names: Sequence[str]) -> Any:
         """Return its files as a table with columns of these names; None if nothing would change."""
         table = with_columns(self._data, names)

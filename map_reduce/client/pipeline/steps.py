@@ -33,6 +33,9 @@ class SourceFacts(Protocol):
     def size_bytes(self) -> float:
         """Return its approximate size; infinite if that is unknown."""
 
+    def column_names(self) -> tuple[Any, ...]:
+        """Return the names in its header or schema; () if they are unknown."""
+
 
 class Step(msgspec.Struct, frozen=True, eq=False):
     """A step. ``name`` is such as "filter(is_paid)", and ``place`` such as "job.py:12"."""
@@ -104,6 +107,8 @@ class SortStep(Step, frozen=True, eq=False):
 class JoinStep(Step, frozen=True, eq=False):
     keys: tuple[ItemKey, ItemKey]
     how: JoinKind
+    blank_sides: tuple[Step | None, Step | None] = (None, None)
+    """The inputs, as the user has written them, whose columns a merge needs if they are missing."""
 
 
 def in_running_order(last: Step) -> list[Step]:

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.execution.pipeline import joins, plan, side_columns
-from map_reduce.util import text_traps
 from map_reduce.execution.pipeline.keys import KeyFunction, as_written
 from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
+from map_reduce.util import text_traps
 from map_reduce.util.text_traps import has_empty_cell
 
 

@@ -29,6 +29,7 @@ from map_reduce.execution.pipeline.plan import (
 from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample
 from map_reduce.execution.shuffle.keys import PLAIN, canonical_form
 from map_reduce.util.ordering import is_missing, is_nan
+from map_reduce.util.text_traps import KEYS_MAX
 
 RIGHT, LEFT = 0, 1
 """The tags of shuffled items, in the order in which they reach a reduce task."""
@@ -56,12 +57,20 @@ class HotKey(NamedTuple):
     is_left_split: bool
 
 
-def join_key_function(key: ItemKey) -> KeyFunction:
-    """Return the function that gives an item's key, or None if that matches nothing."""
+def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunction:
+    """Return the function that gives an item's key, or None if that matches nothing.
+
+    Args:
+        seen: gets the first keys, for ``text_traps.py``.
+    """
     get_key, has_columns = key_function(key), isinstance(key, tuple)
 
     def join_key(item: Any) -> Any:
+        nonlocal seen
         value = get_key(item)
+        if seen is not None and value is not None:
+            seen.append(value)
+            seen = seen if len(seen) < KEYS_MAX else None
         if type(value) in PLAIN:
             return value
         if any(map(_is_unknown, value)) if has_columns else _is_unknown(value):
@@ -95,9 +104,9 @@ def make_pairs(operation: KeyForJoin) -> ItemExpander:
     return pairs
 
 
-def make_probe(operation: ProbeBroadcast, table: JoinTable) -> ItemExpander:
+def make_probe(operation: ProbeBroadcast, table: JoinTable, get_key: KeyFunction) -> ItemExpander:
     """Return the function that joins an item with the items in the table."""
-    get_key, (first, later) = join_key_function(operation.key), table
+    first, later = table
     if operation.how in ("semi", "anti"):
         is_wanted = operation.how == "semi"
         return lambda item: [item] if (get_key(item) in first) is is_wanted else []

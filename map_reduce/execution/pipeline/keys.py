@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Set
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
-from map_reduce.execution.pipeline.plan import ItemKey
+from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.util.column_names import find_name
 from map_reduce.util.nested import MISSING, find_nested
@@ -22,6 +22,11 @@ def key_function(key: ItemKey) -> KeyFunction:
         columns = [_column_getter(name) for name in key]
         return lambda item: tuple([column(item) for column in columns])
     return _column_getter(key) if isinstance(key, str | int) else key
+
+
+def as_written(key: Any) -> Any:
+    """Return a key of a plan without the wrapper that it has if items carry places."""
+    return getattr(key, "key", key) if isinstance(key, PlanFunction) else key
 
 
 def _column_getter(name: str | int) -> KeyFunction:

@@ -8,7 +8,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
-from map_reduce.util.column_names import find_name
+from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.writers.columns import PIPELINE, distinct_names
 
 ColumnNames = tuple[Any, ...]
@@ -28,7 +28,7 @@ class MergeRows(PlanFunction, frozen=True):
         return cls(tuple(dict.fromkeys(shared)))
 
     def __call__(self, pair: tuple[Any, ...]) -> dict[Any, Any]:
-        left, right = pair
+        left, right = pair if len(pair) == 2 else self._fill(*pair)
         try:
             row = {**left, **right}
         except TypeError:
@@ -45,6 +45,24 @@ class MergeRows(PlanFunction, frozen=True):
             row[new] = right[name]
         return row
 
+    def _fill(self, left: Any, right: Any, blanks: tuple[Any, Any]) -> tuple[Any, Any]:
+        """Give each side that can be missing all of its columns (``side_columns.py``)."""
+        filled_left, filled_right = _fill_row(left, blanks[0]), _fill_row(right, blanks[1])
+        if left is None and isinstance(right, Mapping):
+            keys = _find_shared(tuple(filled_left), tuple(filled_right), self.shared)
+            filled_left = filled_left | {name: filled_right[name] for name in keys}
+        return filled_left, filled_right
+
+
+def _fill_row(row: Any, blank: dict[Any, None]) -> Any:
+    if row is None:
+        return blank
+    if not (type(row) is dict or isinstance(row, Mapping)) or len(row) >= len(blank):
+        return row
+    if type(row) is AnySpellingRow:
+        return {name: row.get(find_name(name, row) or name) for name in blank}
+    return {**blank, **row}
+
 
 @lru_cache(maxsize=256)
 def name_right_columns(
@@ -57,6 +75,7 @@ def name_right_columns(
     return list(zip(added, names[len(left) :], strict=True))
 
 
+@lru_cache(maxsize=256)
 def _find_shared(left: ColumnNames, right: ColumnNames, shared: ColumnNames) -> list[Any]:
     """Return the columns of the key that both sides spell in the same way."""
     spellings = ((find_name(key, left) or key, find_name(key, right) or key) for key in shared)

@@ -6,6 +6,7 @@ If the keys are left out, the values are the items; otherwise the pairs are.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -21,6 +22,7 @@ from map_reduce.execution.shuffle.serialization import (
 )
 from map_reduce.messages.work import OutputPart
 from map_reduce.util.ordering import IncomparableError, in_order
+from map_reduce.util.text_traps import KEYS_MAX
 
 SAMPLED_KEYS_MAX = 512
 SAMPLE_BYTES_MAX = 32 << 10
@@ -131,10 +133,24 @@ class CountingWriter(ResultWriter):
 
 
 class BestWriter(ItemWriter):
-    """Writes the ``count`` values, (key, item) pairs, that come first in a stable sort."""
+    """Writes the ``count`` values, (key, item) pairs, that come first in a stable sort.
 
-    def __init__(self, path: Path, count: int, reverse: bool, *, digests: bool = True) -> None:
+    Args:
+        look: gets the first pairs, before any is dropped.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        count: int,
+        reverse: bool,
+        look: Callable[[list[Any]], None],
+        *,
+        digests: bool = True,
+    ) -> None:
         super().__init__(path, digests=digests)
+        self._look = look
+        self._looked_at = 0
         self._count = count
         self._reverse = reverse
 
@@ -143,6 +159,9 @@ class BestWriter(ItemWriter):
             self._drop_worse()
 
     def _drop_worse(self) -> None:
+        if self._looked_at < KEYS_MAX:
+            self._looked_at += len(self.values)
+            self._look(self.values)
         try:
             self.values[:] = choose_best(self.values, self._count, self._reverse)
         except IncomparableError as error:

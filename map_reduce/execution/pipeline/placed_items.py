@@ -45,10 +45,10 @@ def place_by_key(pair: tuple[Any, Any]) -> Placed:
     return Placed(place_of_key(pair[0]), pair)
 
 
-def place_pair(pair: tuple[Placed | None, Placed | None]) -> Placed:
-    """Give a pair of a join one place."""
-    places, items = zip(*(side or ("", None) for side in pair), strict=True)
-    return Placed(digest_text(repr(places)).hex(), items)
+def place_pair(pair: tuple[Any, ...]) -> Placed:
+    """Give a pair of a join one place. It can have a third element (``side_columns.py``)."""
+    places, items = zip(*(side or ("", None) for side in pair[:2]), strict=True)
+    return Placed(digest_text(repr(places)).hex(), items + pair[2:])
 
 
 def make_batch(group: tuple[int, list[tuple[int, Any]]]) -> Placed:

@@ -31,6 +31,10 @@ JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
 
 FrameFormat = Literal["pandas", "arrow", "polars"]
 
+KnownColumns = tuple[tuple[Any, ...] | None, ...]
+"""For the left and the right side of a join: the columns that it has if it has no rows, or None if
+the side cannot be missing."""
+
 UNLABELLED = StepLabel(-1, "")
 
 
@@ -229,6 +233,12 @@ class ProbeBroadcast(JoinOperation, frozen=True):
     stage: int
 
 
+class ProbeRows(ProbeBroadcast, frozen=True):
+    """Adds the columns of the side that can be missing to each pair (``side_columns.py``)."""
+
+    known: KnownColumns
+
+
 class RouteForJoin(JoinOperation, frozen=True):
     """Prepares stored (key, item) pairs for the shuffle of a join. ``sides`` are the stages that
     have stored the left and the right side."""
@@ -259,6 +269,10 @@ class StoreItems(StageOutput, frozen=True):
 
 class StorePairs(StageOutput, frozen=True):
     """Stores (key, item) pairs for a join or a sort, and a sample of their keys."""
+
+
+class StoreRows(StorePairs, frozen=True):
+    """Also notes the columns of the items (``side_columns.py``)."""
 
 
 class CountItems(StageOutput, frozen=True):
@@ -322,6 +336,12 @@ class JoinGroups(Shuffle, frozen=True):
 
     how: JoinKind
     sides: tuple[int, int]
+
+
+class JoinRows(JoinGroups, frozen=True):
+    """Adds the columns of the sides that can be missing to each pair (``side_columns.py``)."""
+
+    known: KnownColumns
 
 
 class PlannedStage(msgspec.Struct, frozen=True):

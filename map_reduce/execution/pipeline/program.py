@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
+from pathlib import Path
 from typing import Any, TypeVar
 
 from map_reduce import maps, reducers
@@ -13,11 +14,12 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
-from map_reduce.execution.pipeline.keys import frozen, key_function
-from map_reduce.execution.pipeline.side_inputs import read_table
+from map_reduce.execution.pipeline.keys import as_written, frozen, key_function
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
+from map_reduce.util import text_traps
+from map_reduce.util.user_warnings import Warnings
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -37,7 +39,7 @@ class PipelineProgram(StagedFunctions):
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         if self._stage is None or self._stage.number != task.stage:
-            self._stage = _StageProgram(task.stage, self.plan.stages[task.stage - 1])
+            self._stage = _StageProgram(task.stage, self.plan)
         return self._stage.for_task(task)
 
     def __call__(self, step: int, arguments: Any) -> Any:
@@ -92,10 +94,11 @@ class _FusedMap(PerTask):
 class _StageProgram:
     """The functions of one stage. It reads each side input once for all tasks of its process."""
 
-    def __init__(self, number: int, stage: plan.PlannedStage) -> None:
+    def __init__(self, number: int, pipeline: plan.PipelinePlan) -> None:
         self.number = number
-        self._stage = stage
-        self._side_values: dict[int, Any] = {}
+        self._stages = pipeline.stages
+        self._stage = stage = pipeline.stages[number - 1]
+        self._side_values: dict[int | str, Any] = {}
         call = stage.call
         self._managed = None
         if call is not None:
@@ -110,7 +113,7 @@ class _StageProgram:
         else:
             limit = output.limit if isinstance(output, plan.StoreItems) else None
             functions = LoadedFunctions(
-                mapper, reducers.first, None, open_writer=_choose_writer(output), limit=limit
+                mapper, reducers.first, None, open_writer=_choose_writer(self._stage), limit=limit
             )
         if isinstance(output, plan.JoinGroups | plan.SortGroups):
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
@@ -139,12 +142,12 @@ class _StageProgram:
             case plan.FirstOfGroups():
                 functions = LoadedFunctions(mapper, _first_item, reducers.first.combine)
             case plan.JoinGroups():
-                functions = LoadedFunctions(mapper, partial(joins.join_group, output.how), None)
+                functions = LoadedFunctions(mapper, self._join_reduce(output, task), None)
             case plan.SortGroups():
                 functions = self._sort_functions(mapper, output, task)
         if task.input is not None:
             return functions
-        return functions._replace(open_writer=_choose_writer(output), flattens=True)
+        return functions._replace(open_writer=_choose_writer(self._stage), flattens=True)
 
     def _sort_functions(
         self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask
@@ -154,7 +157,44 @@ class _StageProgram:
         if task.input is not None:
             sample = task.samples[output.sample]
             bounds = partial(self._once, 0, partial(sorting.find_bounds, sample, task.partitions))
+            text_traps.tell(self._once("warnings", partial(self._check_sort, output, sample)))
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
+
+    def _check_sort(self, output: plan.SortGroups, sample: Path) -> Warnings:
+        if not output.label.text.startswith("step "):  # it is by places
+            return ()
+        stage = self._stages[output.sample - 1]
+        if (
+            output.sample > 1
+            and self._stages[output.sample - 2].output.label.text == output.label.text
+        ):
+            stage = self._stages[
+                output.sample - 2
+            ]  # it has chosen the best items, by the user's key
+        keys, key = sorting.sampled_keys(sample), _written_key(stage)
+        return text_traps.check_ranking(text_traps.spread(keys), key, output.label.text)
+
+    def _join_reduce(self, output: plan.JoinGroups, task: StageTask) -> Callable[..., Any]:
+        from map_reduce.execution.pipeline.join_tasks import ShuffledJoin
+
+        keys = [_written_key(self._stages[side - 1]) for side in output.sides]
+        return self._once("join", partial(ShuffledJoin, output, keys, task.samples)).begin_task()
+
+    def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
+        from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
+
+        stage = operation.stage
+        load = partial(
+            BroadcastJoin, operation, _written_key(self._stages[stage - 1]), task.outputs[stage]
+        )
+        probe, check = self._once(stage, load).begin_task(operation)
+        chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
+
+        def end() -> fusion.ItemPairs:
+            check()
+            return chain.end()
+
+        return chain._replace(end=end)
 
     def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
         assert task.input is not None
@@ -178,6 +218,8 @@ class _StageProgram:
                 chain = _choose_batching(operation)(function, size, label, chain)
             elif isinstance(operation, plan.KeepFrames):
                 chain = chain._replace(frame=chain.one)
+            elif isinstance(operation, plan.ProbeBroadcast):
+                chain = self._probe(operation, task, chain)
             else:
                 put_before, function = self._item_function(operation, task)
                 if isinstance(operation, plan.PlacedOperation):
@@ -219,9 +261,6 @@ class _StageProgram:
     def _join_function(self, operation: plan.ItemOperation, task: StageTask) -> joins.ItemExpander:
         if isinstance(operation, plan.KeyForJoin):
             return joins.make_pairs(operation)
-        if isinstance(operation, plan.ProbeBroadcast):
-            table = self._once(operation.stage, partial(read_table, task.outputs[operation.stage]))
-            return joins.make_probe(operation, table)
         assert isinstance(operation, plan.RouteForJoin)
         left, right = (task.samples[side] for side in operation.sides)
         hot = self._once(
@@ -229,8 +268,8 @@ class _StageProgram:
         )
         return joins.make_router(operation, hot, task.partitions)
 
-    def _once(self, stage: int, read: Callable[[], _Value]) -> _Value:
-        """Return what ``read`` makes of the output of a stage or, for 0, of the samples."""
+    def _once(self, stage: int | str, read: Callable[[], _Value]) -> _Value:
+        """Return what ``read`` makes of the output of a stage or, for 0 or a name, of samples."""
         if stage not in self._side_values:
             self._side_values[stage] = read()
         value: _Value = self._side_values[stage]
@@ -271,6 +310,11 @@ def _traced(
         return function(item)
 
     return traced
+
+
+def _written_key(stage: plan.PlannedStage) -> Any:
+    """Return the key under which a stage stores its items, as the user has given it."""
+    return as_written(getattr(stage.operations[-1], "key", None))
 
 
 def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:
@@ -314,8 +358,9 @@ def _make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
     return partition_encoder(output.format, output.columns)
 
 
-def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
+def _choose_writer(stage: plan.PlannedStage) -> Callable[..., Any]:
     writer: Callable[..., Any]
+    output = stage.output
     match output:
         case plan.WriteResults():
             writer = partial(files.open_result_writer, output.format)
@@ -326,7 +371,14 @@ def _choose_writer(output: plan.StageOutput) -> Callable[..., Any]:
         case plan.WriteFiles():
             writer = partial(files.open_file_writer, output.format)
         case plan.StoreBest():
-            writer = partial(outputs.BestWriter, count=output.count, reverse=output.reverse)
+            look = partial(text_traps.check_best, key=_written_key(stage), where=output.label.text)
+            writer = partial(
+                outputs.BestWriter, count=output.count, reverse=output.reverse, look=look
+            )
+        case plan.StoreRows():
+            from map_reduce.execution.pipeline.side_columns import RowSamplingWriter
+
+            writer = RowSamplingWriter
         case plan.CountItems():
             writer = outputs.CountingWriter
         case plan.StorePairs():

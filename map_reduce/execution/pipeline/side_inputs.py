@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,11 +26,12 @@ class JoinTable(NamedTuple):
     later: dict[Any, list[Any]]
 
 
-def read_table(path: Path) -> JoinTable:
-    """Return the table of stored (key, item) pairs."""
+def read_table(path: Path, look: Callable[[list[Any]], object] = len) -> JoinTable:
+    """Return the table of stored (key, item) pairs. ``look`` gets all items, list by list."""
     first, later = table = JoinTable({}, {})
     with gc_paused():
         for keys, items in _read_lists(path):
+            look(items)
             for key, item in zip(keys, items, strict=True):
                 if key in first:
                     later.setdefault(key, []).append(item)

@@ -137,6 +137,11 @@ def in_reverse_order(key: Any, items: list[Any]) -> Iterable[Any]:
     return backwards
 
 
+def sampled_keys(sample: Path) -> list[Any]:
+    """Return the keys of a sample, without their wrappers."""
+    return [key.key if type(key) is PositionedKey else key for key, _ in read_sample(sample)]
+
+
 def find_bounds(sample: Path, partitions: int) -> list[Any]:
     """Return the keys that cut the sampled pairs into ranges of about equal size.
 

@@ -37,6 +37,7 @@ from map_reduce.messages import (
     DeleteStageData,
     Figures,
     JobSpec,
+    OutputPart,
     Progress,
     SideInput,
     Split,
@@ -189,7 +190,7 @@ class StageSequence:
             summary = replace(summary, is_broadcast=True)
         return StageEnd(
             ending.parts[::-1] if stage.reverses else ending.parts,
-            samples[:: -(-len(samples) // SAMPLES_MAX) or 1],
+            _thin_out(samples),
             summary,
             self.progress(ending.progress),
             ending.tally,
@@ -292,6 +293,17 @@ class StageSequence:
         done = tuple(range(1, self.number))
         outputs = tuple(number for number in done if number not in needed)
         return DeleteStageData(self._spec.job_id, done, outputs)
+
+
+def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
+    """Keep about ``SAMPLES_MAX`` samples, and the first one that has each column."""
+    interval = -(-len(samples) // SAMPLES_MAX)
+    kept, columns = [], set[tuple[str, str]]()
+    for number, sample in enumerate(samples):
+        if number % interval == 0 or not columns.issuperset(sample.columns):
+            kept.append(sample)
+            columns.update(sample.columns)
+    return tuple(kept)
 
 
 def _fits_every_worker(ending: JobEnd, ledger: Ledger) -> bool:

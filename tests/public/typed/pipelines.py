@@ -97,6 +97,7 @@ def joins(rows: Pipeline[Row], texts: Pipeline[str]) -> None:
     assert_type(rows.join(texts, on=len, how="right"), Pipeline[tuple[Row | None, str]])
     assert_type(rows.join(texts, on=len, how="outer"), Pipeline[tuple[Row | None, str | None]])
     assert_type(rows.join(texts, on=len, how="anti"), Pipeline[Row])
+    assert_type(rows.join(rows, on="a", how="left", merge=True), Pipeline[dict[str, Any]])
 
 
 def calls(texts: Pipeline[str]) -> None:
