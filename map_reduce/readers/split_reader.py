@@ -132,7 +132,7 @@ def peek_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Generato
     yield from _unpack_texts(source, path, format, source, piece_bytes)
 
 
-def read_downloaded_texts(split: FileText, piece_bytes: int) -> Iterator[Text]:
+def read_downloaded_texts(split: FileText, piece_bytes: int) -> Generator[Text, None, None]:
     """Yield the texts of a remote file that can only be downloaded whole.
 
     Raises (also while the pieces are read):

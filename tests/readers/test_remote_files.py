@@ -44,6 +44,7 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
 from map_reduce.readers.storage import connections, range_reader, time_limits
+from map_reduce.testing.input_records import read_records
 from map_reduce.util.redaction import redact_address
 
 pytestmark = pytest.mark.long
@@ -592,3 +593,10 @@ def test_the_test_setup_blocks_connections_beyond_loopback() -> None:
 
     assert all(map(is_here, ["127.0.0.1", "::1", "localhost", None, b"127.0.0.1"]))
     assert not any(map(is_here, ["host.invalid", "192.0.2.1", "169.254.0.1", b"10.0.0.1"]))
+
+
+@pytest.mark.parametrize("gives_ranges", [True, False])
+def test_the_types_of_a_remote_file_are_inferred(web: WebServer, gives_ranges: bool) -> None:
+    web.files["n.csv"], web.gives_ranges = b"n\n1\n", gives_ranges
+    [record] = read_records(Csv(web.address("n.csv"), types="infer"))
+    assert record.value == {"n": 1}

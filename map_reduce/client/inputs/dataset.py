@@ -15,7 +15,7 @@ from map_reduce.client.inputs.kinds import AnyInput, Converters, RingInput
 from map_reduce.errors import (
     JobError,
 )
-from map_reduce.messages import BlockRef, BlockText, Split, get_split_bytes
+from map_reduce.messages import BlockRef, Split, get_split_bytes
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs.stable.contents import SplitContent
@@ -110,13 +110,6 @@ class Dataset(StoredInput):
         """Return the input for ``startup``. Raises JobError if the dataset was released."""
         if self._deleted:
             raise JobError(f"dataset {self.id} was released; store it again")
-        first = next((split for split in self._splits if isinstance(split, BlockText)), None)
-        cells = None if first is None else first.format.rows.cells
-        if cells and not self._converters and any(column.function for column in cells.types):
-            raise JobError(
-                f"dataset {self.id} has functions in types=, so it cannot be read through "
-                "attach(); store it without them, and call them in map"
-            )
         return RingInput(self._splits, self._contents, self.fetch_block, self._converters)
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:

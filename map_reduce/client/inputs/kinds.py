@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.messages import BlockRef, FileText, Split, TextFormat, UnreadFile
+from map_reduce.errors import FunctionError
+from map_reduce.messages import BlockRef, BlockText, FileText, Split, TextFormat, UnreadFile
+from map_reduce.messages.splits import CellRules
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -88,6 +90,24 @@ AnyInput = ItemInput | FileInput | RingInput
 
 
 def collect_converters(sources: Iterable[object]) -> Converters:
-    """Return the converters of all these inputs, or samples of inputs."""
-    own = (getattr(source, "converters", {}) for source in sources)
-    return {number: function for functions in own for number, function in functions.items()}
+    """Return the converters of all these inputs, or samples of inputs.
+
+    Raises:
+        FunctionError: a dataset needs some, but another program has them.
+    """
+    converters: dict[int, Callable[[str], Any]] = {}
+    for source in sources:
+        own, cells = getattr(source, "converters", {}), find_cell_rules(source)
+        if cells and not own and any(column.function for column in cells.types):
+            raise FunctionError(
+                "this dataset has functions in types=, so it cannot be read through attach(); "
+                "store it without them, and call them in map"
+            )
+        converters.update(own)
+    return converters
+
+
+def find_cell_rules(source: object) -> CellRules | None:
+    """Return the rules for the cells of CSV files, or of a dataset that stores some."""
+    first = source.splits[0] if isinstance(source, RingInput) and source.splits else source
+    return first.format.rows.cells if isinstance(first, FileInput | BlockText) else None

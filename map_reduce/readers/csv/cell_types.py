@@ -15,9 +15,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta, timezone
-from decimal import Context, Decimal, InvalidOperation
-from functools import partial
-from itertools import repeat
+from decimal import MAX_PREC, Context, Decimal, InvalidOperation
 from typing import Any, NamedTuple
 
 from map_reduce.errors import shortened
@@ -36,7 +34,14 @@ ZONED = "zoned"
 KNOWN_TEXTS_MAX = 1 << 13
 """How many different cells of a column keep their values for later batches."""
 
-_STRICT = Context(traps=[InvalidOperation])  # the user's own context could turn errors into NaN
+_EXACT = Context(prec=MAX_PREC, traps=[InvalidOperation])
+"""It never rounds. The user's own context could also turn errors into NaN."""
+
+_PLAIN_NUMBERS: dict[str, Callable[[str], Any]] = {
+    "int": int,
+    "float": float,
+    "Decimal": _EXACT.create_decimal,
+}
 
 _TRUTHS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
@@ -162,12 +167,10 @@ class CellReader:
             if ",\n" in joined:
                 return None
             texts = joined[1:-1].replace(",", ".").split("\n")
+        make = _PLAIN_NUMBERS[kind]
         if "\n\n" in joined:
-            make = {"int": int, "float": float}.get(kind) or partial(Decimal, context=_STRICT)
             return [make(text) if text else None for text in texts]
-        if kind == "Decimal":
-            return list(map(Decimal, texts, repeat(_STRICT)))
-        return list(map(int if kind == "int" else float, texts))
+        return list(map(make, texts))
 
 
 def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str]) -> ColumnType:
@@ -228,7 +231,7 @@ def _is_evident(text: str, kind: str, form: str) -> bool:
 
 def _to_decimal(text: str) -> Decimal:
     parse_plain_number(text)  # it decides what a number is
-    return Decimal(text, _STRICT)
+    return Decimal(text, _EXACT)
 
 
 def _parse_decimal(text: str, mark: str) -> Decimal:

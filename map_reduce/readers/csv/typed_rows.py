@@ -26,6 +26,7 @@ from map_reduce.readers.record_kind import NumberedRecords
 from map_reduce.readers.text.lines import Lines, bad_record
 from map_reduce.util.attempt_local import AttemptLocal
 from map_reduce.util.column_names import find_name
+from map_reduce.util.user_warnings import warn
 from map_reduce.util.written_numbers import EITHER
 
 CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
@@ -125,12 +126,13 @@ class TypedRows:
 
     def _refuse(self, number: int, row: dict[str, str], name: str, misfit: Misfit) -> Any:
         text, column, rules = row[name], self._types[name], self._rules
-        reason = f"has {shown(text)} in column {name!r}, {misfit.reason}. "
+        reason = f"has {shown(text)} in column {name!r}, {misfit.reason}"
         if rules.is_inferred:
             wider = _widen(column, text)
             types = format_types(wider if one is column else one for one in rules.types)
-            reason += f"To read it as {wider.type}, pass Csv(…, {types}). "
-        reason += f"If it means that there is no value, pass missing=[{shown(text.strip())}]"
+            reason += f". To read it as {wider.type}, pass Csv(…, {types})"
+        if {*text}.isdisjoint("123456789"):
+            reason += f". If it means that there is no value, pass missing=[{shown(text.strip())}]"
         separator = self._lines.format.rows.separator or ","
         line = separator.join(_quote(cell, separator[0]) for cell in row.values())
         return bad_record(self._lines, number, line, reason)
@@ -143,11 +145,17 @@ def _match_types(
     if rules.is_inferred:
         known = {column.name: column for column in rules.types}
         others = [name for name in known if name not in names]
-        return {
-            name: known.get(name)
-            or known.get(find_name(name, others) or name, ColumnType(name, "str"))
-            for name in names
+        found = {
+            name: known.get(name) or known.get(find_name(name, others) or name) for name in names
         }
+        unseen = [name for name, column in found.items() if column is None]
+        if unseen and not rules.columns:
+            warn(
+                f"the column {unseen[0]!r} of {path!r} is read as text, because no file in the "
+                "sample for types='infer' has it. To give it a type, pass types={…}",
+                subject="columns without a sample",
+            )
+        return {name: column or ColumnType(name, "str") for name, column in found.items()}
     types: dict[str, ColumnType] = {}
     for column in rules.types:
         if (first := types.setdefault(spelled[column.name], column)) is not column:
@@ -164,10 +172,7 @@ def _find_function(column: ColumnType) -> Callable[[str], Any] | None:
     with CONVERTERS.lock:
         function = (CONVERTERS.find() or {}).get(column.function)
     if function is None:
-        raise FunctionError(
-            f"the function for the column {column.name!r} is not here. If this is a dataset with "
-            "functions in types=, only the program that has stored it can read it"
-        )
+        raise FunctionError(f"the job lacks the function for the column {column.name!r}")
     return function
 
 

@@ -17,6 +17,8 @@ from map_reduce import Csv, Options, ServerInterface, maps, reducers
 from map_reduce.errors import ConfigError, FunctionError, InputUnreadableError, MapReduceWarning
 from map_reduce.testing.input_records import read_records
 
+pytestmark = pytest.mark.long
+
 SALES = "City,amount,day,zip\nRome,1.10,2026-01-02,00100\nOslo,,2026-01-03,0150\nRome,2.20,,00118\n"
 
 TYPES = {"amount": Decimal, "day": date}
@@ -74,6 +76,8 @@ def test_functions_run_in_workers_and_each_input_has_its_own(
         job = server.startup(both, maps.fields("City"), reducers.count, sort=True)
         cities = [(city, True) for city in ("OSLO", "ROME", "oslo", "rome")]
         assert [*job.result().items()] == [*zip(cities, (1, 2, 1, 2), strict=True)]
+        with pytest.raises(FunctionError, match="attach"):
+            server.read(server.attach(stored.id)).collect()
     unsendable = (row for row in ROWS)
     with pytest.raises(FunctionError, match="a function in types= cannot be sent"):
         server.read(Csv(path, types={"City": lambda text: next(unsendable)})).collect()
@@ -178,6 +182,13 @@ def test_the_members_of_an_archive_are_sampled(tmp_path: Path) -> None:
         archive.writestr("a.csv", "n\n1\n")
         archive.writestr("b.csv", "n\n2.5\n")
     assert rows_of(Csv(path, types="infer")) == [{"n": 1}, {"n": 2.5}]
+
+
+def test_a_column_that_no_sample_has_is_told(tmp_path: Path) -> None:
+    for number in range(25):
+        write(tmp_path, "n,late\n1,2\n" if number == 23 else "n\n1\n", f"{number:02}.csv")
+    with pytest.warns(MapReduceWarning, match="'late' .* is read as text"):
+        assert rows_of(Csv(tmp_path / "*.csv", types="infer"))[23] == {"n": 1, "late": "2"}
 
 
 def test_explain_shows_the_argument_to_paste(server: ServerInterface, tmp_path: Path) -> None:

@@ -15,11 +15,10 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, cast
 
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, find_cell_rules
 from map_reduce.client.inputs.recognition.notices import KINDS_WITH_PARTS
 from map_reduce.files import Files
 from map_reduce.maps import Fields
-from map_reduce.messages import BlockText
 from map_reduce.session.cluster import Session
 
 Source = TypeVar("Source", bound=AnyInput)
@@ -48,9 +47,7 @@ def with_types(session: Session | None, source: Source) -> Source:
 def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
     """Return the argument ``types={…}`` for each input or dataset whose types were inferred."""
     found = []
-    for source in sources:
-        first = source.splits[0] if isinstance(source, RingInput) and source.splits else source
-        cells = first.format.rows.cells if isinstance(first, FileInput | BlockText) else None
+    for cells in map(find_cell_rules, sources):
         if cells is not None and cells.is_inferred:
             from map_reduce.readers.csv.cell_types import format_types  # late: few jobs need it
 

@@ -31,7 +31,11 @@ from map_reduce.errors import InputError
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
 from map_reduce.readers.record_kind import ConvertedText
-from map_reduce.readers.split_reader import peek_pipe_texts, read_text_streams
+from map_reduce.readers.split_reader import (
+    peek_pipe_texts,
+    read_downloaded_texts,
+    read_text_streams,
+)
 from map_reduce.readers.storage.local import open_file
 from map_reduce.readers.storage.pipes import PEEK_BYTES
 from map_reduce.readers.text.line_endings import line_ends
@@ -136,12 +140,15 @@ def _tell(session: Session | None, findings: dict[str, str]) -> None:
 def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample]:
     """Yield samples of some files, from the first to the last."""
     peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
-    paths = [path for path in files.paths if path not in files.pipes]
+    cells = files.format.rows.cells
+    infers = cells is not None and cells.is_inferred and not cells.is_settled
+    # A file whose server sends no parts is downloaded for a sample only if types depend on that.
+    paths = [
+        path for path in files.paths if path not in files.pipes or (infers and path in files.stored)
+    ]
     # A later pipe may have no writer until the first one is read.
     paths += [path for path in files.pipes[:1] if peeks and path not in files.stored]
     count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
-    cells = files.format.rows.cells
-    infers = cells is not None and cells.is_inferred and not cells.is_settled
     for index in range(count):
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
         with suppress(InputError, OSError):  # the job reads the entire file and reports the error
@@ -161,6 +168,8 @@ def _sample_file(
     if whole is None:
         texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
         inferred_bytes = min(inferred_bytes, PEEK_BYTES // 2)  # what is seen ends inside a row
+    elif path in files.pipes:
+        texts = read_downloaded_texts(whole, PLACE_BYTES)
     else:
         texts = read_text_streams(whole, PLACE_BYTES)
     with closing(texts):
