@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import pickle
-import re
 import tempfile
-import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
@@ -14,6 +12,7 @@ from numbers import Number
 from typing import Any
 
 from map_reduce.util.column_names import AnySpellingRow, find_name
+from map_reduce.writers.aligned import TableColumn, cell_text, join_aligned, readable_text
 from map_reduce.writers.columns import (
     JOB_TABLE,
     ResultColumn,
@@ -24,17 +23,12 @@ from map_reduce.writers.columns import (
 )
 from map_reduce.writers.csv_cells import protect_formula
 from map_reduce.writers.formats import look_up_format
-from map_reduce.writers.values import json_encoder
 
 TABLE_STYLES = ("table", "tsv", "csv", "csv-raw")
 ROWS_AT_A_TIME = 1 << 12
 MEMORY_BYTES_MAX = 1 << 24
-PADDING_MAX = 60
-"""A longer cell does not widen its column."""
 
 _TSV_ESCAPES = str.maketrans({"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"})
-_NUMBER = re.compile(r"([-+]?\d+(\.\d*)?(e[-+]?\d+)?|nan|-?inf)?")
-_encode_json = json_encoder(repr)
 
 
 @dataclass(frozen=True)
@@ -118,33 +112,23 @@ def in_one_line(text: str) -> str:
     return text.replace("\n", "\\n").replace("\r", "\\r")
 
 
-def cell_text(cell: Any) -> str:
-    """Return a cell as text: nothing for None, and JSON for a list or a dict."""
-    if isinstance(cell, list | dict):
-        try:
-            return _encode_json(cell)
-        except ValueError:  # for example, it contains NaN
-            return str(cell)
-    return "" if cell is None else str(cell)
-
-
 def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[str]:
     """Yield the header and a line for each item, in one of the :data:`TABLE_STYLES`.
 
     The last item can add a column, or widen one. So the rows wait in a temporary file.
     """
-    to_text = {"table": _readable_text, "csv": _protected_text}.get(style, cell_text)
+    to_text = {"table": readable_text, "csv": _protected_text}.get(style, cell_text)
     cells = map(layout.to_row, _in_one_spelling(items))
     rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
-    columns: dict[str, _TableColumn] = {}
+    columns: dict[str, TableColumn] = {}
     with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as waiting:
         while batch := list(islice(rows, ROWS_AT_A_TIME)):
             pickle.dump(batch, waiting)
             for name in dict.fromkeys(name for row in batch for name in row):
-                column = columns.setdefault(name, _TableColumn(name))
+                column = columns.setdefault(name, TableColumn(name))
                 if style == "table":
                     column.fit([row.get(name, "") for row in batch])
-        columns = columns or {name: _TableColumn(name) for name in layout.header()}
+        columns = columns or {name: TableColumn(name) for name in layout.header()}
         header, join = _begin_table(columns, style)
         if columns:
             yield header
@@ -167,24 +151,8 @@ def _in_one_spelling(items: Iterable[Any]) -> Iterator[Any]:
         yield item
 
 
-class _TableColumn:
-    """The width and alignment of a column on a terminal."""
-
-    def __init__(self, name: str) -> None:
-        self._width = _width(name)
-        self._has_numbers = True
-
-    def fit(self, texts: list[str]) -> None:
-        self._width = max(self._width, min(PADDING_MAX, max(map(_width, texts))))
-        self._has_numbers = self._has_numbers and all(map(_NUMBER.fullmatch, texts))
-
-    def pad(self, text: str) -> str:
-        padding = " " * (self._width - _width(text))
-        return padding + text if self._has_numbers else text + padding
-
-
 def _begin_table(
-    columns: dict[str, _TableColumn], style: str
+    columns: dict[str, TableColumn], style: str
 ) -> tuple[str, Callable[[list[str]], str]]:
     """Return the header, and the function that joins the cells of a row."""
     if style.startswith("csv"):
@@ -196,27 +164,10 @@ def _begin_table(
     def join(texts: Iterable[str]) -> str:
         if style == "tsv":
             return "\t".join(text.translate(_TSV_ESCAPES) for text in texts)
-        return "  ".join(map(_TableColumn.pad, columns.values(), texts)).rstrip()
+        return join_aligned(columns.values(), texts)
 
-    return join(columns if style == "tsv" else map(_readable_text, columns)), join
+    return join(columns if style == "tsv" else map(readable_text, columns)), join
 
 
 def _protected_text(cell: Any) -> str:
     return str(cell) if isinstance(cell, Number) else protect_formula(cell_text(cell))
-
-
-def _readable_text(cell: Any) -> str:
-    """Return a cell for people: a float is rounded, and control characters are escaped."""
-    if isinstance(cell, float):
-        return str(round(cell, 4)) if abs(cell) >= 1 else f"{cell:.4g}"
-    text = cell_text(cell)
-    if isinstance(cell, Number) or text.isprintable():
-        return text
-    return "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in text)
-
-
-def _width(text: str) -> int:
-    if text.isascii():
-        return len(text)
-    wide = sum(unicodedata.east_asian_width(sign) in "WF" for sign in text)
-    return len(text) + wide - sum(unicodedata.combining(sign) > 0 for sign in text)

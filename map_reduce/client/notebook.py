@@ -110,16 +110,16 @@ class JobCard:
         except MapReduceError:  # the job was released just now
             return ""
         more = "<div>… and more</div>" if len(rows) > ROWS_MAX else ""
-        return _table_html(self._columns, rows[:ROWS_MAX]) + more
+        return table_html(self._columns, rows[:ROWS_MAX]) + more
 
 
 def _stages_html(stages: Sequence[StageInfo]) -> str:
-    return _table_html(COLUMNS, [*map(format_stage_cells, stages)])
+    return table_html(COLUMNS, [*map(format_stage_cells, stages)])
 
 
-def _table_html(columns: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> str:
+def table_html(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
     """Return a table, or nothing if there are no rows."""
-    head = "".join(f"<th>{column}</th>" for column in columns)
+    head = "".join(f"<th>{escape(column)}</th>" for column in columns)
     cells = ("".join(f"<td>{_format_cell(value)}</td>" for value in row) for row in rows)
     body = "".join(f"<tr>{row}</tr>" for row in cells)
     return f"<table><tr>{head}</tr>{body}</table>" if rows else ""

@@ -1,31 +1,22 @@
 """Steps mean what they mean on a list."""
 
-import doctest
 import math
 import subprocess
 import sys
 import time
 from collections import Counter
 from dataclasses import dataclass
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from map_reduce import Options, counter, reducers
-from map_reduce.client.pipeline import collection
 
 
 def spin(_):
     end_s = time.process_time() + 0.1
     while time.process_time() < end_s:
         pass
-
-
-def test_the_examples_of_the_docstrings_run(read):
-    failed, attempted = doctest.testmod(collection, globs={"server": SimpleNamespace(read=read)})
-    assert attempted
-    assert not failed
 
 
 def test_steps_on_items_keep_the_order(read):

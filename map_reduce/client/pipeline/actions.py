@@ -10,7 +10,7 @@ from collections.abc import (
     Sequence,
 )
 from itertools import islice
-from typing import Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.pipeline import explain, placing, steps
 from map_reduce.client.pipeline.arguments import (
@@ -47,6 +47,14 @@ KeyOf = Callable[[U], Any] | Columns
 """A function that returns an item's key, or the columns that are its key."""
 
 
+class _NoValue:
+    def __repr__(self) -> str:
+        return "<no value>"
+
+
+_NO_VALUE: Any = _NoValue()
+
+
 class Actions(Generic[T_co]):
     """The base of :class:`Pipeline`: its last step, and the methods that run it."""
 
@@ -63,8 +71,20 @@ class Actions(Generic[T_co]):
     def __reduce__(self) -> Any:
         raise TypeError("a pipeline runs only in the program that has made it")
 
+    if not TYPE_CHECKING:  # type checkers would accept any name
+
+        def __getattr__(self, name: str) -> Any:
+            from map_reduce.client.pipeline.foreign_names import ADVICE
+
+            advice = f"; write {ADVICE[name]}" if name in ADVICE else ""
+            raise AttributeError(f"'Pipeline' object has no attribute {name!r}{advice}")
+
     def collect(self) -> list[T_co]:
-        """Run the pipeline, and return all items."""
+        """Run the pipeline, and return all items.
+
+        >>> server.read(range(3)).collect()
+        [0, 1, 2]
+        """
         return self._run("collect()", plan.StoreItems()).result()
 
     def __iter__(self) -> Iterator[T_co]:
@@ -80,6 +100,9 @@ class Actions(Generic[T_co]):
         """Return the first ``n`` items.
 
         Without a group, a sort, a join or a branch, only the beginning of the input is read.
+
+        >>> server.read(range(1_000_000)).take(2)
+        [0, 1]
         """
         count, step = check_count("take", n), self._step
         if not count:
@@ -113,14 +136,56 @@ class Actions(Generic[T_co]):
         return self._best(self._step, action, count, by, reverse=True) if count else []
 
     def count(self) -> int:
-        """Run the pipeline, and return the number of its items."""
+        """Run the pipeline, and return the number of its items.
+
+        >>> server.read(["a b", "c"]).flat_map(str.split).count()
+        3
+        """
         handle = self._run("count()", plan.CountItems())
         count = handle.count()
         handle.release()
         return count
 
+    def reduce(self, function: Callable[[T_co, T_co], U], initial: U = _NO_VALUE) -> U:
+        """Fold the items in their order into one value, as :func:`functools.reduce` does.
+
+        >>> server.read(["a", "b", "c"]).reduce(lambda left, right: left + right, initial=">")
+        '>abc'
+
+        Args:
+            function: makes one value of two. Each task folds its own items, and then their results
+                are folded. So it must be associative, and accept its own results on both sides.
+            initial: comes before the first item, and is the result if there are no items.
+
+        Raises:
+            InputError: there are no items, and no ``initial``.
+        """
+        from map_reduce.client.pipeline import reducing
+
+        first = () if initial is _NO_VALUE else (initial,)
+        last = reducing.add_fold(self._step, function, first)
+        handle = Actions(self._runner, last, self._options)._run("reduce()", plan.StoreItems())
+        folded: U = reducing.get_folded(handle, first)
+        return folded
+
+    def show(self, n: int = 10) -> None:
+        """Print the first ``n`` items as a table, with the columns that :meth:`save` writes.
+
+        >>> server.read([{"city": "Rome", "sales": 12}, {"city": "Oslo", "sales": 3}]).show(1)
+        city  sales
+        Rome     12
+        … and more
+        """
+        from map_reduce.client.pipeline import showing
+
+        count = check_count("show", n)
+        showing.show_items(self.take(count + 1), count)
+
     def to_arrow(self, names: Sequence[str] | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
+
+        >>> server.read([("Rome", 2)]).to_arrow(["city", "sales"]).to_pylist()
+        [{'city': 'Rome', 'sales': 2}]
 
         Args:
             names: other names for all columns.
@@ -131,7 +196,12 @@ class Actions(Generic[T_co]):
         return self._run_for_table("to_arrow()").to_arrow(names)
 
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
-        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
+
+        >>> server.read([{"city": "Rome", "sales": 2}]).to_pandas()
+           city  sales
+        0  Rome      2
+        """
         from map_reduce.writers import arrow_table
 
         arrow_table.require_pyarrow()
@@ -196,6 +266,10 @@ class Actions(Generic[T_co]):
 
         On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
 
+        >>> handle = server.read([1, 2]).map(str).start("texts")
+        >>> handle.result()
+        ['1', '2']
+
         Args:
             name: a name for people, shown in lists of jobs.
             save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
@@ -218,6 +292,12 @@ class Actions(Generic[T_co]):
         """Return the stages that would run, and what is fused, combined or broadcast in each.
 
         With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
+
+        >>> server.read(["a b"]).flat_map(str.split).count_by().explain()
+        stage 1
+          read a list of 1
+            flat_map(split)
+          shuffle for count_by(), combined in each map task
         """
         planned, options = self._plan("collect()", plan.StoreItems(), runs=False), self._options
         reuse = []

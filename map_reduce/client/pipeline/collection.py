@@ -127,6 +127,9 @@ class Pipeline(Actions[T_co]):
 
         The function can be ``async def``. ``docs/calls.md`` explains the other arguments.
 
+        >>> server.read(["a", "bc"]).map(len).collect()
+        [1, 2]
+
         Args:
             concurrency: the most calls in flight, in the whole job.
             rate: the most calls in a time, in the whole job, such as "600/min".
@@ -153,7 +156,11 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
     ) -> Pipeline[T_co]:
-        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`."""
+        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`.
+
+        >>> server.read(["1", "b", "3"]).filter(str.isdigit).collect()
+        ['1', '3']
+        """
         name = name_call("filter", function)
         if policy := choose_step_policy("filter", function, concurrency, rate, retry):
             return self._apply(name, plan.CallItems(function, policy, "filter"))
@@ -300,6 +307,9 @@ class Pipeline(Actions[T_co]):
         The same ``seed`` chooses the same items of an input, on any cluster and in any folder.
         Without one, it follows from ``Options(seed=)``. Without that too, a seed is drawn now, so
         all runs of this pipeline have the same sample.
+
+        >>> server.read(range(20)).sample(0.25, seed=1).collect()
+        [0, 8, 9, 11, 14, 19]
         """
         if type(fraction) not in (int, float) or not 0 <= fraction <= 1:
             raise ConfigError(f"sample needs a fraction between 0 and 1, not {shown(fraction)}")
@@ -312,13 +322,20 @@ class Pipeline(Actions[T_co]):
         return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
     def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
-        """Return these items, and then those of ``other``."""
+        """Return these items, and then those of ``other``.
+
+        >>> server.read([1, 2]).concat(server.read([3])).collect()
+        [1, 2, 3]
+        """
         return self._then(steps.ConcatStep, "concat()", other=other)
 
     def rebalance(self) -> Pipeline[T_co]:
         """Store the items, so that all workers can share the slow steps that follow.
 
         Use it after a ``flat_map`` that makes many items of few records.
+
+        >>> server.read([3]).flat_map(range).rebalance().map(str).collect()
+        ['0', '1', '2']
         """
         return self._then(steps.RebalanceStep, "rebalance()")
 

@@ -9,7 +9,13 @@ from typing import Any
 from map_reduce.client.notebook import table_html
 from map_reduce.client.progress_bar import get_notebook_display
 from map_reduce.errors import shortened
-from map_reduce.writers.aligned import PADDING_MAX, TableColumn, join_aligned, readable_text
+from map_reduce.writers.aligned import (
+    PADDING_MAX,
+    TableColumn,
+    join_aligned,
+    readable_text,
+    text_width,
+)
 from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
 
 
@@ -35,7 +41,15 @@ def show_items(items: Sequence[Any], count: int) -> None:
 
 
 def _format_cell(cell: Any) -> str:
-    return "None" if cell is None else shortened(readable_text(cell), PADDING_MAX)
+    return "None" if cell is None else _fit(readable_text(cell))
+
+
+def _fit(text: str) -> str:
+    """Shorten a text to the widest column. Some characters take two places."""
+    text = shortened(text, PADDING_MAX)
+    while text_width(text) > PADDING_MAX:
+        text = shortened(text, len(text) - 1)
+    return text
 
 
 def _fits_numbers(cell: Any) -> bool:
