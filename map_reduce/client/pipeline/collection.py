@@ -14,6 +14,8 @@ from collections.abc import (
 )
 from typing import Any, Literal, TypeVar, get_args, overload
 
+from msgspec.structs import replace
+
 from map_reduce import maps, reducers
 from map_reduce.calls import Retry
 from map_reduce.client.inputs.describe import list_inputs
@@ -125,6 +127,9 @@ class Pipeline(Actions[T_co]):
 
         The function can be ``async def``. ``docs/calls.md`` explains the other arguments.
 
+        >>> server.read(["a", "bc"]).map(len).collect()
+        [1, 2]
+
         Args:
             concurrency: the most calls in flight, in the whole job.
             rate: the most calls in a time, in the whole job, such as "600/min".
@@ -151,7 +156,11 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
     ) -> Pipeline[T_co]:
-        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`."""
+        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`.
+
+        >>> server.read(["1", "b", "3"]).filter(str.isdigit).collect()
+        ['1', '3']
+        """
         name = name_call("filter", function)
         if policy := choose_step_policy("filter", function, concurrency, rate, retry):
             return self._apply(name, plan.CallItems(function, policy, "filter"))
@@ -298,6 +307,9 @@ class Pipeline(Actions[T_co]):
         The same ``seed`` chooses the same items of an input, on any cluster and in any folder.
         Without one, it follows from ``Options(seed=)``. Without that too, a seed is drawn now, so
         all runs of this pipeline have the same sample.
+
+        >>> server.read(range(20)).sample(0.25, seed=1).collect()
+        [0, 8, 9, 11, 14, 19]
         """
         if type(fraction) not in (int, float) or not 0 <= fraction <= 1:
             raise ConfigError(f"sample needs a fraction between 0 and 1, not {shown(fraction)}")
@@ -310,13 +322,20 @@ class Pipeline(Actions[T_co]):
         return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
     def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
-        """Return these items, and then those of ``other``."""
+        """Return these items, and then those of ``other``.
+
+        >>> server.read([1, 2]).concat(server.read([3])).collect()
+        [1, 2, 3]
+        """
         return self._then(steps.ConcatStep, "concat()", other=other)
 
     def rebalance(self) -> Pipeline[T_co]:
         """Store the items, so that all workers can share the slow steps that follow.
 
         Use it after a ``flat_map`` that makes many items of few records.
+
+        >>> server.read([3]).flat_map(range).rebalance().map(str).collect()
+        ['0', '1', '2']
         """
         return self._then(steps.RebalanceStep, "rebalance()")
 
@@ -593,6 +612,12 @@ class Pipeline(Actions[T_co]):
             return pairs
         from map_reduce.execution.pipeline.merged_rows import MergeRows
 
+        left, right = pairs._step.inputs
+        blank_sides = (
+            left if how in ("right", "outer") else None,
+            right if how in ("left", "outer") else None,
+        )
+        pairs._step = replace(pairs._step, blank_sides=blank_sides)
         return pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
