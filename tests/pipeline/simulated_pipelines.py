@@ -37,7 +37,7 @@ class PipelineWork(UserWork):
 
     def __init__(self, case, folder, create_gauge):
         self.case, self.ending = case, None
-        self.planned = case.pipeline._plan("collect()", StoreItems())
+        self.planned = case.pipeline._plan("collect()", StoreItems(), runs=False)
         program = PipelineProgram(self.planned.plan)
         load = partial(unpickle, pickle_functions_by_value(Job(program, program)))
         super().__init__(load, self.cut, self.judge, folder, create_gauge)

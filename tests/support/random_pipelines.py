@@ -1,7 +1,8 @@
 """Random pipelines, each with what the same steps give on lists.
 
 Items are (key, number) pairs. Every function counts its calls, so the counters of a run show
-whether it was called once for each item.
+whether it was called once for each item. The number of calls is None if it is unknown: before a
+``limit``, and before a ``persist``, which is a job of its own.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class Case(NamedTuple):
         if self.is_ordered and items != self.items:
             return f"the items are in another order\n{self.pipeline}"
         calls = {name: count for name, count in self.calls.items() if count}
+        counters = {name: n for name, n in counters.items() if self.calls.get(name, 0) is not None}
         if counters != calls:
             return f"the calls are {counters}, not {calls}\n{self.pipeline}"
         return None
@@ -200,6 +202,15 @@ class _Drawer:
 
     def step_rebalance(self, case):
         return self.then(case, case.pipeline.rebalance(), case.items, calls=0)
+
+    def step_limit(self, case):
+        case = case if case.is_ordered else self.step_sort(case)
+        count = self.random.choice((0, 1, 7, 30, 100, 10**6))
+        calls = dict.fromkeys(case.calls)
+        return Case(case.pipeline.limit(count), case.items[:count], True, calls)
+
+    def step_persist(self, case):
+        return case._replace(pipeline=case.pipeline.persist(), calls=dict.fromkeys(case.calls))
 
     def step_concat(self, case):
         first, second = self.random.sample((case, self.other()), 2)
