@@ -17,6 +17,8 @@ pd = pytest.importorskip("pandas")
 pl = pytest.importorskip("polars")
 duckdb = pytest.importorskip("duckdb")
 
+pytestmark = pytest.mark.long
+
 KINDS = {"arrow": pa.Table, "pandas": pd.DataFrame, "polars": pl.DataFrame}
 ROWS = [
     {
@@ -77,8 +79,24 @@ def test_no_row_becomes_a_python_object(read, tmp_path):
     assert saved(steps, tmp_path / "out").equals(days[10:45])
     assert steps.to_arrow(["a", "b"]).equals(days[10:45].rename_columns(["a", "b"]))
     assert steps.count() == 35
+    halves = steps.map_batches(lambda f: f.with_columns(odd=pl.col("n") % 2), format="polars")
+    halves.save(tmp_path / "parts", "parquet", partition_by="odd")
+    assert pq.read_table(tmp_path / "parts" / "odd=1").select(["day", "n"]).equals(days[11:45:2])
     with pytest.raises(Exception, match="Python cannot represent"):
         steps.collect()
+
+
+def test_frames_give_the_partitions_that_rows_give(read, table, tmp_path):
+    def save(pipeline, name, by=("city", "day")):
+        paths = pipeline.save(tmp_path / name, "parquet", partition_by=by)
+        return {path.parent.relative_to(tmp_path / name) for path in paths}
+
+    frames = read(table).map_batches(same, format="arrow")
+    assert save(frames, "frames") == save(read(ROWS), "rows")
+    assert read(Parquet(tmp_path / "frames")).sort("n").collect() == ROWS
+    for name, reason in {"town": "no column 'town'", "tags": "type list"}.items():
+        with pytest.raises(Exception, match=reason):
+            save(frames, name, ["city", name])
 
 
 def test_pandas_gets_the_columns_of_parquet_with_their_types(read, tmp_path):

@@ -46,7 +46,8 @@ def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
 
 def takes_frames(output: plan.WriteFiles) -> bool:
     """Whether the writer of this output takes the rows of a frame in Arrow's form."""
-    return type(output) is plan.WriteFiles and look_up_format(output.format).kind == "parquet"
+    is_parquet = look_up_format(output.format).kind == "parquet"
+    return is_parquet and not isinstance(output, plan.WriteResults)
 
 
 def pairs_of_frame(rows: Any) -> Iterator[tuple[None, Any]]:

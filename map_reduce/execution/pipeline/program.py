@@ -346,8 +346,18 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     if isinstance(output, plan.WriteFiles):
         end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
         end = fusion.transform(_make_encoder(output), output.label, end)
-        return end._replace(frame=files.pairs_of_frame) if files.takes_frames(output) else end
+        if not files.takes_frames(output):
+            return end
+        if isinstance(output, plan.WritePartitions):
+            return end._replace(frame=partial(_pairs_by_partition, output.columns, end))
+        return end._replace(frame=files.pairs_of_frame)
     return fusion.AS_VALUES
+
+
+def _pairs_by_partition(names: tuple[str, ...], end: ItemChain, rows: Any) -> fusion.ItemPairs:
+    from map_reduce.execution.pipeline import partitioned_frames
+
+    return partitioned_frames.pairs_by_partition(names, end, rows)
 
 
 def _make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
