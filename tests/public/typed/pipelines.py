@@ -45,6 +45,12 @@ def longest(word: str, texts: list[str]) -> str:
     return max(texts, key=len)
 
 
+def flow(texts: Pipeline[str]) -> None:
+    assert_type(texts.limit(3).persist(), Pipeline[str])
+    assert_type(texts.reduce(lambda left, right: left + right), str)
+    assert_type(texts.map(length).reduce(lambda left, right: left + right, initial=0), int)
+
+
 def ready_made_maps(texts: Pipeline[str], rows: Pipeline[Row]) -> None:
     assert_type(texts.flat_map(maps.words), Pipeline[tuple[str, int]])
     assert_type(texts.flat_map(maps.matches("a")), Pipeline[tuple[str, int]])
@@ -135,6 +141,8 @@ def mistakes(texts: Pipeline[str], numbers: Pipeline[int]) -> None:
     texts.count_by(halve)  # wrong
     texts.distinct(halve)  # wrong
     texts.sort(halve)  # wrong
+    texts.reduce(halve)  # wrong
+    texts.head(5)  # wrong
     texts.select(half=halve)  # wrong
     texts.top(1, key=halve)  # wrong
     texts.reduce_by_key(mean)  # wrong
