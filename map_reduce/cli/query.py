@@ -430,9 +430,9 @@ def _compares(reducer: Any) -> bool:
 
 def _figures_of_numbers_and_texts(parts: Mapping[str, Any]) -> reducers.Reducer:
     """Return the reducer of ``aggregate`` for (number, text); ``count_distinct`` gets the texts."""
-    from map_reduce.reducers.figures import Figure, Figures  # late: few commands need it
+    from map_reduce.reducers.figures import Figure, FiguresReducer  # late: few commands need it
 
-    return Figures(
+    return FiguresReducer(
         tuple(
             Figure(name, part, int(part is reducers.count_distinct), False, "")
             for name, part in parts.items()

@@ -42,12 +42,12 @@ U = TypeVar("U")
 K = TypeVar("K")
 V = TypeVar("V")
 
-Column = Callable[[U], Any] | str | int
+ValueOf = Callable[[U], Any] | str | int
 """A function that returns a value of a row, or the column that has it."""
 
-Reduce = Callable[[Any, list[Any]], Any] | Mapping[str, Any]
+ReducerOrDict = Callable[[Any, list[Any]], Any] | Mapping[str, Any]
 
-Figure = Reduce | tuple[Column[U], Reduce]
+FigureOf = ReducerOrDict | tuple[ValueOf[U], ReducerOrDict]
 """A reducer of a group's rows, or a column and a reducer of its values."""
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
@@ -272,7 +272,7 @@ class Pipeline(Actions[T_co]):
         kind = plan.MapBatches if format is None else plan.MapFrames
         return self._apply(name, kind(function, size))
 
-    def select(self, /, *names: str, **columns: Column[T_co]) -> Pipeline[dict[str, Any]]:
+    def select(self, /, *names: str, **columns: ValueOf[T_co]) -> Pipeline[dict[str, Any]]:
         """Replace each row by a new dict with only these columns.
 
         >>> sales = server.read([{"id": 1, "city": "Rome", "cents": 250}])
@@ -458,7 +458,10 @@ class Pipeline(Actions[T_co]):
         return self._then(steps.DistinctStep, name_call("distinct", by), by)
 
     def aggregate(
-        self, /, by: KeyOf[T_co] | Mapping[str, Column[T_co]] | None = None, **figures: Figure[T_co]
+        self,
+        /,
+        by: KeyOf[T_co] | Mapping[str, ValueOf[T_co]] | None = None,
+        **figures: FigureOf[T_co],
     ) -> Pipeline[dict[str, Any]]:
         """Give a dict for each group, with the columns of its key and the figures.
 

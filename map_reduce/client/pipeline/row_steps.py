@@ -26,7 +26,7 @@ from map_reduce.client.pipeline.arguments import (
 from map_reduce.client.pipeline.named_columns import OpenSource, as_rows
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.execution.pipeline import plan, rows
-from map_reduce.execution.pipeline.rows import Source
+from map_reduce.execution.pipeline.rows import ValueSource
 from map_reduce.reducers.dicts import check_reducer
 from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer
 
@@ -70,7 +70,7 @@ def aggregate(
     if key == () and not given:
         raise ConfigError(f'aggregate needs a key or a figure, as in aggregate("city", {_FIGURE})')
     _check_unique("aggregate", (*_as_tuple(key_names), *given))
-    sources: list[Source] = []
+    sources: list[ValueSource] = []
     figures = tuple(_check_figure(name, figure, sources) for name, figure in given.items())
 
     name, place = name_call("aggregate", key_names or None), find_user_line()
@@ -132,7 +132,7 @@ def _check_unique(method: str, names: Iterable[str]) -> tuple[str, ...]:
     return tuple(counts)
 
 
-def _check_source(method: str, name: str, source: Any, takes_position: bool = True) -> Source:
+def _check_source(method: str, name: str, source: Any, takes_position: bool = True) -> ValueSource:
     if isinstance(source, str) or (takes_position and type(source) is int):
         return source
     if callable(source):
@@ -143,7 +143,7 @@ def _check_source(method: str, name: str, source: Any, takes_position: bool = Tr
     )
 
 
-def _check_by(by: Any) -> tuple[str | tuple[str, ...], Source | tuple[Source, ...]]:
+def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[ValueSource, ...]]:
     """Return the name and the source of the key's column, or a tuple of each for several."""
     if by is None or (isinstance(by, list | tuple) and not by):
         return (), ()
@@ -169,7 +169,7 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], Source | tuple[Source, ..
     return tuple(one if isinstance(one, str) else f"key_{at}" for at, one in enumerate(key)), key
 
 
-def _check_figure(name: str, figure: Any, sources: list[Source]) -> Figure:
+def _check_figure(name: str, figure: Any, sources: list[ValueSource]) -> Figure:
     """Return a figure, and add its source to ``sources`` if no other figure has that."""
     source, reducer = None, figure
     if isinstance(figure, tuple | list):

@@ -15,17 +15,15 @@ from map_reduce.errors import shown
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 
-Source = Callable[[Any], Any] | str | int | None
+ValueSource = Callable[[Any], Any] | str | int | None
 """Where a value comes from: a function of the row, a column, or (None) the row itself."""
-
-Row = dict[str, Any]
 
 
 class NewColumns(PlanFunction, frozen=True, dict=True):
     """Makes a row in which each of ``names`` has the value of its source."""
 
     names: tuple[str, ...]
-    sources: tuple[Source, ...]
+    sources: tuple[ValueSource, ...]
 
     @cached_property
     def _getters(self) -> list[tuple[str, KeyFunction]]:
@@ -35,7 +33,7 @@ class NewColumns(PlanFunction, frozen=True, dict=True):
 class SelectColumns(NewColumns, frozen=True, dict=True):
     """The new row has only these columns."""
 
-    def __call__(self, row: Any) -> Row:
+    def __call__(self, row: Any) -> dict[str, Any]:
         if self._only_copies:
             try:
                 return {name: row[name] for name in self.names}
@@ -51,14 +49,14 @@ class SelectColumns(NewColumns, frozen=True, dict=True):
 class AssignColumns(NewColumns, frozen=True, dict=True):
     """The new row also has the other columns. Each source sees the columns before it."""
 
-    def __call__(self, row: Any) -> Row:
+    def __call__(self, row: Any) -> dict[str, Any]:
         if type(row) is not dict and not isinstance(row, Mapping):
             raise TypeError(
                 f"assign needs rows that are dicts, not {shown(row)}, of type "
                 f"{type(row).__name__}. Read a table with Csv(…), JsonLines(…) or Parquet(…), "
                 "join with merge=True, or make the rows with select"
             )
-        new: Row = row  # type: ignore[assignment]  # there is at least one column
+        new: dict[str, Any] = row  # type: ignore[assignment]  # there is at least one column
         for name, get in self._getters:
             new = {**new, name: get(new)}
         return new
@@ -70,8 +68,8 @@ class KeyAndValues(PlanFunction, frozen=True, dict=True):
     A ``key`` that is a tuple has the source of each of its parts.
     """
 
-    key: Source | tuple[Source, ...]
-    sources: tuple[Source, ...]
+    key: ValueSource | tuple[ValueSource, ...]
+    sources: tuple[ValueSource, ...]
 
     def __call__(self, row: Any) -> tuple[Any, tuple[Any, ...]]:
         get_key, get_values = self._getters
@@ -84,7 +82,7 @@ class KeyAndValues(PlanFunction, frozen=True, dict=True):
         return get_key, _tuple_function(self.sources)
 
 
-def _tuple_function(sources: tuple[Source, ...]) -> Callable[[Any], tuple[Any, ...]]:
+def _tuple_function(sources: tuple[ValueSource, ...]) -> Callable[[Any], tuple[Any, ...]]:
     """Return the function that gives the values of these sources."""
     getters = list(map(key_function, sources))
     if not getters:
@@ -115,7 +113,7 @@ class GroupAsRow(PlanFunction, frozen=True):
 
     key: str | tuple[str, ...]
 
-    def __call__(self, group: tuple[Any, Row]) -> Row:
+    def __call__(self, group: tuple[Any, dict[str, Any]]) -> dict[str, Any]:
         key, figures = group
         if isinstance(self.key, str):
             return {self.key: key, **figures}
