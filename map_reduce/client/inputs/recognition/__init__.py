@@ -21,7 +21,7 @@ from map_reduce.files import Files
 from map_reduce.maps import Fields
 from map_reduce.session.cluster import Session
 
-Source = TypeVar("Source", bound=AnyInput)
+SomeInput = TypeVar("SomeInput", bound=AnyInput)
 
 
 def with_columns(data: Any, names: Sequence[str]) -> Any:
@@ -34,14 +34,14 @@ def with_columns(data: Any, names: Sequence[str]) -> Any:
     return as_table(data, names)
 
 
-def with_types(session: Session | None, source: Source) -> Source:
+def with_types(session: Session | None, source: SomeInput) -> SomeInput:
     """Return an input with the types of its columns settled, if it is CSV that has some."""
     cells = source.format.rows.cells if isinstance(source, FileInput) else None
     if cells is None or cells.is_settled:
         return source
     from map_reduce.client.inputs.recognition.column_types import settle_types  # late: it samples
 
-    return cast("Source", settle_types(session, cast("FileInput", source)))
+    return cast("SomeInput", settle_types(session, cast("FileInput", source)))
 
 
 def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:

@@ -27,7 +27,7 @@ from map_reduce.util.written_numbers import EITHER, NULL_TEXTS, UNKNOWN
 _NUMBERS = ("int", "float", "Decimal")
 
 
-class _Column:
+class _SampledCells:
     """The sampled cells of a column, in each file that has it.
 
     Args:
@@ -96,7 +96,7 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
     names = [*(rules.columns or _list_names(samples))] if rules.is_inferred else [*named]
     types, findings = [], []
     for name in names:
-        cells = _Column(name, names, samples)
+        cells = _SampledCells(name, names, samples)
         column = named.get(name) or cells.infer(given, rules.missing)
         if name in named and column.type in _NUMBERS:
             column = replace(column, form=given or cells.find_mark())
