@@ -47,6 +47,9 @@ class MergeRows(PlanFunction, frozen=True):
 
     def _fill(self, left: Any, right: Any, blanks: tuple[Any, Any]) -> tuple[Any, Any]:
         """Give each side that can be missing all of its columns (``side_columns.py``)."""
+        are_dicts = type(left) is dict and type(right) is dict
+        if are_dicts and len(left) >= len(blanks[0]) and len(right) >= len(blanks[1]):
+            return left, right
         filled_left, filled_right = _fill_row(left, blanks[0]), _fill_row(right, blanks[1])
         if left is None and isinstance(right, Mapping):
             keys = _find_shared(tuple(filled_left), tuple(filled_right), self.shared)
