@@ -6,14 +6,11 @@ take the items of the same one, the pipeline branches there.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
-
-if TYPE_CHECKING:
-    from map_reduce.client.pipeline.earlier_runs import Persisted
 
 HELPER = "seeding"
 """The name of the steps that ``placing.py`` adds. They have no numbers."""
@@ -77,9 +74,9 @@ class LimitStep(Step, frozen=True, eq=False):
 
 
 class PersistStep(Step, frozen=True, eq=False):
-    """The planner never gets it: see ``earlier_runs.py``."""
+    """``persisted`` has its items. The planner never gets this step: see ``earlier_runs.py``."""
 
-    persisted: Persisted
+    persisted: Any
 
 
 class GroupStep(Step, frozen=True, eq=False):
