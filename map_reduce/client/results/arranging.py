@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.client.results import combining
-from map_reduce.client.results.publishing import PART, Place
+from map_reduce.client.results.publishing import PART, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import OutputError
 from map_reduce.writers.formats import file_ending, look_up_format
@@ -21,18 +21,18 @@ from map_reduce.writers.formats import file_ending, look_up_format
 PARTS_MAX = 100_000
 """Readers sort files by name, so the name of a further part would come too early."""
 
-Files = list[tuple[str, Path]]
+WaitingFiles = list[tuple[str, Path]]
 """The partition folder of each file, such as ``year=2026/`` or "", and where the file is now."""
 
 
 class ArrangingDestination:
     """A :class:`Destination` for files of this format, which it arranges in a place."""
 
-    def __init__(self, place: Place, format: str, options: SaveOptions) -> None:
+    def __init__(self, place: SavePlace, format: str, options: SaveOptions) -> None:
         self._place = place
         self._format = format
         self._options = options
-        self._files: Files = []
+        self._files: WaitingFiles = []
         self._has_header = False
 
     def __str__(self) -> str:
@@ -70,7 +70,7 @@ class ArrangingDestination:
             ) from error
         return self._place.publish(replaced)
 
-    def _arrange(self) -> tuple[Files, Sequence[str]]:
+    def _arrange(self) -> tuple[WaitingFiles, Sequence[str]]:
         """Return the files to publish, and the earlier ones to delete."""
         if self._options.single_file:
             joined, paths = self._place.scratch(), [path for _, path in self._files]
@@ -80,7 +80,7 @@ class ArrangingDestination:
             return self._append()
         return self._files, self._place.earlier
 
-    def _append(self) -> tuple[Files, Sequence[str]]:
+    def _append(self) -> tuple[WaitingFiles, Sequence[str]]:
         place, format = self._place, self._format
         files = [file for file in self._files if not combining.is_empty(file[1], format)]
         if not files:
@@ -102,7 +102,9 @@ class ArrangingDestination:
             raise self._append_error(str(error)) from error
         return files, ()
 
-    def _append_parquet(self, files: Files, model: Path) -> tuple[Files, Sequence[str]]:
+    def _append_parquet(
+        self, files: WaitingFiles, model: Path
+    ) -> tuple[WaitingFiles, Sequence[str]]:
         """Readers expect equal types in all files. So if the new values need a wider type, such as
         more digits, the earlier files are written again."""
         schema, is_wider = combining.common_schema(files[0][1], model)
@@ -111,7 +113,7 @@ class ArrangingDestination:
         combining.fit_parquet([path for _, path in files], schema)
         return files, replaced
 
-    def _name(self, files: Files, replaced: Sequence[str]) -> list[str]:
+    def _name(self, files: WaitingFiles, replaced: Sequence[str]) -> list[str]:
         """Number the files of each folder after the earlier ones, or else before replaced ones."""
         taken: defaultdict[str, list[int]] = defaultdict(list)
         for match in filter(None, map(PART.fullmatch, self._place.earlier)):

@@ -10,7 +10,7 @@ from typing import Any
 from map_reduce.client.inputs.finding.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
-from map_reduce.client.results.publishing import Destination, Place
+from map_reduce.client.results.publishing import Destination, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_address, is_address
@@ -42,7 +42,7 @@ def open_destination(
 
 def open_place(
     folder: str | os.PathLike[str], storage_options: Mapping[str, Any] | None, options: SaveOptions
-) -> Place:
+) -> SavePlace:
     """Return the place of a destination, which can be checked before the format is known."""
     name = os.fspath(folder)
     if broken := explain_broken_address(name):
@@ -71,7 +71,7 @@ def open_place(
     return StoreFile(address, encoded, overwrites=options.mode == "overwrite")
 
 
-def _open_local(path: Path, options: SaveOptions) -> Place:
+def _open_local(path: Path, options: SaveOptions) -> SavePlace:
     if not options.single_file:
         return FolderDestination(path, options.mode)
     from map_reduce.client.results.single_file import LocalFile  # late: few runs need it

@@ -58,7 +58,7 @@ class Destination(Protocol):
         """Give all files their names, and return their paths or addresses, in order."""
 
 
-class Place(Destination, Protocol):
+class SavePlace(Destination, Protocol):
     """A destination on a disk or in a store, which can have the files of an earlier save.
 
     Attributes:

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from map_reduce.execution.pipeline.files import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.tables.partition_columns import (
     PARTITION_TYPES,
@@ -175,7 +176,7 @@ def list_files(output: BinaryIO) -> list[PartitionFile]:
     end = output.seek(-_LENGTH_BYTES, os.SEEK_END)
     length = int.from_bytes(output.read(), "big")
     output.seek(end - length)
-    files = msgspec.msgpack.decode(output.read(length), type=list[PartitionFile])
+    files = msgpack_decoder(list[PartitionFile]).decode(output.read(length))
     output.seek(0)
     return files
 
