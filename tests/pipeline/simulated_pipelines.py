@@ -12,6 +12,7 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from map_reduce.errors import ClusterError
 from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.shuffle.memory import MemoryGauge
@@ -58,7 +59,10 @@ class PipelineWork(UserWork):
 
     def wrong(self, ending):
         self.ending = ending
-        return super().wrong(ending)
+        try:
+            return super().wrong(ending)
+        except ClusterError as error:  # a block of the result is gone
+            return str(error)
 
     def judge(self, parts, counters):
         items = []
