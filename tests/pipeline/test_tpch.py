@@ -1,0 +1,26 @@
+"""The queries of the benchmark TPC-H give the answers of DuckDB."""
+
+import pytest
+
+pytest.importorskip("duckdb")
+
+from tpch import data, with_duckdb, with_loops, with_pipelines
+
+SCALE = 0.02
+
+
+@pytest.fixture(scope="module")
+def tables(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tpch")
+    data.make_tables(folder, SCALE)
+    return folder
+
+
+@pytest.mark.parametrize("number", data.NUMBERS)
+def test_a_pipeline_and_a_loop_give_the_answer_of_duckdb(server, tables, number):
+    expected = with_duckdb.run(number, tables)
+    assert expected, "the scale is too small for this query"
+    assert None not in expected[0]
+    table = with_pipelines.open_tables(server, tables, names_columns=bool(number % 2))
+    assert data.are_equal(with_pipelines.answer(number, table), expected)
+    assert data.are_equal(with_loops.run(number, tables), expected)
