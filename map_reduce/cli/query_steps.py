@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import re
+import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -11,13 +13,18 @@ from map_reduce.cli.text_checks import MISSING, ZERO_PADDED, TextChecks
 from map_reduce.counters import counter, origin
 from map_reduce.errors import shown
 from map_reduce.reducers import Reducer
-from map_reduce.reducers.batching import LazyValues, as_list, in_batches
+from map_reduce.reducers.batching import as_list, in_batches
 from map_reduce.util.user_warnings import warn
 
 NO_KEY = ()
 """The key of a total: it has no columns."""
 
 WITHOUT_VALUE = "rows without a value"
+
+_NOT_AVAILABLE = re.compile(r"(?i)\s*(?:[-.?*]+|#?n[/.]a\.?)\s*")
+"""Matches what people write in place of a number, if it is no word."""
+
+_NUMERAL = {mark: re.compile(rf"\s*[-+]?(?!0\d)\d+(?:[{mark}]\d+)?\s*") for mark in ".,"}
 
 
 @dataclass(frozen=True)
@@ -124,13 +131,41 @@ def value_of(pair: Any) -> Any:
 
 
 @dataclass(frozen=True)
+class NumeralsInOrder:
+    """The key of ``--sort``: numerals are in the order of their values, where "1" is among texts.
+
+    So codes such as ``007`` stay text, and the months ``01`` to ``09`` come before ``10``.
+    A numeral becomes another text, so that other texts need no wrapping, and sort at full speed.
+
+    Attributes:
+        mark: the decimal mark.
+        of_pairs: whether the items are pairs, of which only the key counts.
+    """
+
+    mark: str
+    of_pairs: bool
+
+    def __call__(self, item: Any) -> Any:
+        return self._rank(item[0] if self.of_pairs else item)
+
+    def _rank(self, key: Any) -> Any:
+        if type(key) is not str:
+            return tuple(map(self._rank, key)) if type(key) is tuple else key
+        if not _NUMERAL[self.mark].fullmatch(key):
+            return key
+        (bits,) = struct.unpack("q", struct.pack("d", float(key.replace(",", "."))))
+        place = ~bits if bits < 0 else bits + (1 << 63)  # it grows with the float
+        return f"1\0{place:016x}{len(key):04x}{key}"  # long ids can be the same float
+
+
+@dataclass(frozen=True)
 class WithNumber:
     """Gives a pair with its value converted, or nothing if the value is missing.
 
     Attributes:
         counter_name: of the counter of missing values.
         text_reducer: a reducer that would get the unchanged values if it were alone.
-        keeps_text: whether the value is the number together with its text, for :class:`OfHalf`.
+        keeps_text: whether the value is a tuple of the number and its text.
     """
 
     convert: Callable[[Any], Any]
@@ -140,12 +175,12 @@ class WithNumber:
 
     def __call__(self, pair: Any) -> list[tuple[Any, Any]]:
         key, value = pair
-        if _is_missing(value):
+        number = None if _is_missing(value) else self.convert(value)
+        if number is None or (type(number) is str and _NOT_AVAILABLE.fullmatch(number)):
             counter(self.counter_name).add()
             if self.text_reducer:
                 self._warn(f"does not get the missing value {shown(value)}")
             return []
-        number = self.convert(value)
         if self.text_reducer and number is not value and ZERO_PADDED.match(value):
             self._warn(f"gets {shown(value)} as the number {number}")
         return [(key, (number, value) if self.keeps_text else number)]
@@ -185,27 +220,6 @@ class CountOfPresent(Reducer):
 def has_values(pair: Any) -> bool:
     """Return whether the counts of a key show a value that is not missing."""
     return any(pair[1].values()) if isinstance(pair[1], dict) else bool(pair[1])
-
-
-class OfHalf(Reducer):
-    """One of several reducers, which gets the number (0) or the text (1) of each value."""
-
-    def __init__(self, reducer: Any, half: int) -> None:
-        super().__init__(repr(reducer))
-        self._reducer, self._half = reducer, half
-        self.combines = isinstance(reducer, Reducer) and reducer.combines
-
-    def __reduce__(self) -> Any:
-        return OfHalf, (self._reducer, self._half)
-
-    def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        both = as_list(values)
-        own = LazyValues(lambda: (value[self._half] for value in both), len(both))
-        is_lazy = type(both) is not list and isinstance(self._reducer, Reducer)
-        return self._reducer(key, own if is_lazy else list(own))
-
-    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        return (self._reducer.combine(key, [value[self._half] for value in values]),) * 2
 
 
 class RankingOfTexts(Reducer):

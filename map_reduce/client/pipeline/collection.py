@@ -1,4 +1,4 @@
-"""``Pipeline``: the steps that users can apply to their data, and the actions that run them."""
+"""``Pipeline``: the steps that users can apply to their data. ``actions.py`` runs them."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from collections.abc import (
     Callable,
     Coroutine,
     Iterable,
-    Iterator,
     Mapping,
     Sequence,
 )
-from typing import Any, Generic, Literal, TypeVar, get_args, overload
+from typing import Any, Literal, TypeVar, get_args, overload
 
 from map_reduce import maps, reducers
 from map_reduce.calls import Retry
 from map_reduce.client.inputs.describe import list_inputs
-from map_reduce.client.pipeline import explain, placing, steps
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.actions import Actions, Columns, KeyOf
 from map_reduce.client.pipeline.arguments import (
     check_count,
     check_function,
@@ -28,34 +28,32 @@ from map_reduce.client.pipeline.arguments import (
     merge_options,
     name_call,
 )
-from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
-from map_reduce.client.pipeline.planner import Planned, plan_pipeline, with_stored_groups
+from map_reduce.client.pipeline.frames import on_frames
+from map_reduce.client.pipeline.named_columns import with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import BadKeyError, ConfigError, FunctionError, did_you_mean, shown
+from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options, check_combiner, check_options
-from map_reduce.util.ordering import IncomparableError
-from map_reduce.util.user_warnings import one_run
-from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
 
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
 K = TypeVar("K")
 V = TypeVar("V")
 
-Columns = str | int | Sequence[str | int]
-"""The name of a column, or several. An int is a position in a tuple or list."""
+Column = Callable[[U], Any] | str | int
+"""A function that returns a value of a row, or the column that has it."""
 
-KeyOf = Callable[[U], Any] | Columns
-"""A function that returns an item's key, or the columns that are its key."""
+Reduce = Callable[[Any, list[Any]], Any] | Mapping[str, Any]
+
+Figure = Reduce | tuple[Column[U], Reduce]
+"""A reducer of a group's rows, or a column and a reducer of its values."""
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
 
-BEST_ITEMS_MAX = 100_000
-"""For up to this many first items of a sort, each task only keeps its best ones."""
+
+LIST_ITEMS, FRAME_ROWS = 1000, 10_000
+"""The default sizes of batches. Making a frame takes up to a millisecond, however small it is."""
 
 
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
@@ -76,7 +74,7 @@ def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline
     return Pipeline(runner, steps.ReadStep(name, find_user_line(), (), sources), options)
 
 
-class Pipeline(Generic[T_co]):
+class Pipeline(Actions[T_co]):
     """Items, and steps on them that have not run yet. Get one from :meth:`ServerInterface.read`.
 
     A pipeline means what the same steps mean on a list. Each step returns a new pipeline, and each
@@ -90,18 +88,7 @@ class Pipeline(Generic[T_co]):
     Actions raise as ``startup`` and :meth:`JobHandle.result` do.
     """
 
-    __slots__ = ("_options", "_runner", "_step")
-
-    def __init__(self, runner: PipelineRunner, step: steps.Step, options: Options) -> None:
-        self._runner = runner
-        self._step = step
-        self._options = options
-
-    def __repr__(self) -> str:
-        return explain.describe_steps(self._step)
-
-    def __reduce__(self) -> Any:
-        raise TypeError("a pipeline runs only in the program that has made it")
+    __slots__ = ()
 
     @overload
     def map(
@@ -195,6 +182,7 @@ class Pipeline(Generic[T_co]):
     ) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
+        The rows of a frame become the items, as in :meth:`map_batches`.
         A text or a dict is an error, because its characters or keys are rarely what is meant.
         A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other arguments,
         see :meth:`map`.
@@ -209,29 +197,100 @@ class Pipeline(Generic[T_co]):
             return self._apply(name, plan.ApplyReadyMade(function))
         return self._apply(name, plan.FlatMapItems(function))
 
+    @overload
     def map_batches(
         self,
         function: Callable[[list[T_co]], Iterable[U] | AsyncItems[U]],
-        size: int = 1000,
+        size: int | None = None,
         *,
+        format: None = None,
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
-    ) -> Pipeline[U]:
-        """Replace each list of ``size`` items by the items that ``function(list)`` returns.
+    ) -> Pipeline[U]: ...
+
+    @overload
+    def map_batches(
+        self,
+        function: Callable[[Any], Any],
+        size: int | None = None,
+        *,
+        format: plan.FrameFormat,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]: ...
+
+    def map_batches(
+        self,
+        function: Callable[[Any], Any],
+        size: int | None = None,
+        *,
+        format: plan.FrameFormat | None = None,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]:
+        """Replace each batch of items by the items that ``function(batch)`` returns. If it returns
+        a frame of pandas, Polars or Arrow, the rows become the items.
+
+        >>> server.read([3, 1, 2]).map_batches(lambda batch: [n * 2 for n in batch]).collect()
+        [6, 2, 4]
+        >>> rows = server.read([{"price": 2, "count": 3}])
+        >>> rows.map_batches(lambda table: table.select(["price"]), format="arrow").collect()
+        [{'price': 2}]
 
         The last batch of each task can be shorter. A task that leaves a bad record out maps its
         records in batches of one, to find it.
 
         With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
         that fails, the whole batch is one bad record.
+
+        Args:
+            size: the items of a batch; by default 1,000 for a list, and 10,000 for a frame.
+            format: "pandas", "polars" or "arrow": the function gets a ``DataFrame`` or a
+                :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
         """
         name = name_call("map_batches", function)
         policy = choose_step_policy("map_batches", function, concurrency, rate, retry)
+        if size is None:
+            size = LIST_ITEMS if format is None else FRAME_ROWS
         size = check_count("the size of map_batches", size, 1)
+        if format is not None:
+            function = on_frames(function, format)
         if policy is not None:
             return self._apply(name, plan.CallItems(function, policy, "flat_map", size))
-        return self._apply(name, plan.MapBatches(function, size))
+        kind = plan.MapBatches if format is None else plan.MapFrames
+        return self._apply(name, kind(function, size))
+
+    def select(self, /, *names: str, **columns: Column[T_co]) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict with only these columns.
+
+        >>> sales = server.read([{"id": 1, "city": "Rome", "cents": 250}])
+        >>> sales.select("id", place="city", amount=lambda sale: sale["cents"] / 100).collect()
+        [{'id': 1, 'place': 'Rome', 'amount': 2.5}]
+
+        Args:
+            names: the columns that keep their names.
+            columns: for each new column, a function of the row, or the column that it renames.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.select, names, columns)
+
+    def assign(self, /, **columns: Callable[[Any], Any] | str) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict with all its columns and these.
+
+        >>> server.read([{"cents": 250}]).assign(amount=lambda sale: sale["cents"] / 100).collect()
+        [{'cents': 250, 'amount': 2.5}]
+
+        Args:
+            columns: for each column, a function of the row, or the column that it copies. It sees
+                the columns that are assigned before it, and replaces a column of the same name.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.assign, columns)
 
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.
@@ -260,6 +319,43 @@ class Pipeline(Generic[T_co]):
         Use it after a ``flat_map`` that makes many items of few records.
         """
         return self._then(steps.RebalanceStep, "rebalance()")
+
+    def limit(self, n: int) -> Pipeline[T_co]:
+        """Keep the first ``n`` items. The steps before it may never see the later ones.
+
+        >>> server.read([3, 1, 2]).sort().limit(2).map(str).collect()
+        ['1', '2']
+        """
+        count = check_count("limit", n)
+        return self._then(steps.LimitStep, name_call("limit", count), count)
+
+    def persist(self) -> Pipeline[T_co]:
+        """Run the steps so far only once, at the first action, and keep the items for later ones.
+
+        They stay in the cluster until :meth:`release`, or until the script ends.
+
+        >>> numbers = server.read(["3", "4"]).map(int).persist()
+        >>> numbers.count(), numbers.top(1)
+        (2, [4])
+        """
+        from map_reduce.client.pipeline.earlier_runs import Persisted
+
+        return self._then(steps.PersistStep, "persist()", Persisted())
+
+    def release(self) -> None:
+        """Delete the items that :meth:`persist` has kept. The next action makes them again.
+
+        >>> numbers = server.read(["3", "4"]).map(int).persist()
+        >>> numbers.collect()
+        [3, 4]
+        >>> numbers.release()
+        """
+        if not isinstance(self._step, steps.PersistStep):
+            raise ConfigError(
+                f"this pipeline ends with {self._step.name}, so it keeps no items; call release() "
+                "on the pipeline that persist() has returned"
+            )
+        self._step.persisted.release()
 
     @overload
     def group_by(self, key: Callable[[T_co], K]) -> Pipeline[tuple[K, list[T_co]]]: ...
@@ -342,10 +438,46 @@ class Pipeline(Generic[T_co]):
         by = check_key("distinct", key)
         return self._then(steps.DistinctStep, name_call("distinct", by), by)
 
-    def sort(self, key: KeyOf[T_co] | None = None, reverse: bool = False) -> Pipeline[T_co]:
-        """Sort the items as :func:`sorted` does. None comes before all other keys, and NaN after
-        all numbers."""
+    def aggregate(
+        self, /, by: KeyOf[T_co] | Mapping[str, Column[T_co]] | None = None, **figures: Figure[T_co]
+    ) -> Pipeline[dict[str, Any]]:
+        """Give a dict for each group, with the columns of its key and the figures.
+
+        >>> from map_reduce import reducers
+        >>> sales = server.read([{"city": "Rome", "amount": 5}, {"city": "Rome", "amount": None}])
+        >>> sales.aggregate("city", sales=reducers.count, total=("amount", reducers.sum)).collect()
+        [{'city': 'Rome', 'sales': 2, 'total': 5}]
+
+        Args:
+            by: a column, a list of columns, or a dict of new names with a column or function for
+                each. The column of a function without a name is "key". Without ``by`` there is
+                exactly one row, also for no input.
+            figures: each is a reducer, which gets the rows, or (column or function, reducer), which
+                gets the values that are not None. Of no values, a count is 0, and any other None.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.aggregate, by, figures)
+
+    def sort(
+        self, key: KeyOf[T_co] | None = None, reverse: bool | Sequence[bool] = False
+    ) -> Pipeline[T_co]:
+        """Sort the items as :func:`sorted` does. None is smaller than all other keys, and NaN is
+        larger than all numbers.
+
+        >>> scores = server.read([("b", 1), ("c", 2), ("a", 1)])
+        >>> scores.sort([1, 0], reverse=[True, False]).collect()
+        [('c', 2), ('a', 1), ('b', 1)]
+
+        Args:
+            reverse: whether the largest comes first. A list says so for each column of the key, or
+                for each part of the tuples that a function returns.
+        """
         by = check_key("sort", key)
+        if isinstance(reverse, list | tuple):
+            from map_reduce.client.pipeline import row_steps
+
+            return self._derive(row_steps.sort, by, reverse)
         return self._then(steps.SortStep, name_call("sort", by), by, bool(reverse))
 
     @overload
@@ -357,6 +489,7 @@ class Pipeline(Generic[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co, U]]: ...
 
     @overload
@@ -368,6 +501,7 @@ class Pipeline(Generic[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co, U | None]]: ...
 
     @overload
@@ -379,6 +513,7 @@ class Pipeline(Generic[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co | None, U]]: ...
 
     @overload
@@ -390,7 +525,20 @@ class Pipeline(Generic[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: Literal[False] = False,
     ) -> Pipeline[tuple[T_co | None, U | None]]: ...
+
+    @overload
+    def join(
+        self,
+        other: Pipeline[U],
+        on: KeyOf[T_co | U] | None = None,
+        how: Literal["inner", "left", "right", "outer"] = "inner",
+        *,
+        left_on: KeyOf[T_co] | None = None,
+        right_on: KeyOf[U] | None = None,
+        merge: Literal[True],
+    ) -> Pipeline[dict[str, Any]]: ...
 
     @overload
     def join(
@@ -401,6 +549,7 @@ class Pipeline(Generic[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[U] | None = None,
+        merge: bool = False,
     ) -> Pipeline[T_co]: ...
 
     def join(
@@ -411,153 +560,48 @@ class Pipeline(Generic[T_co]):
         *,
         left_on: KeyOf[T_co] | None = None,
         right_on: KeyOf[Any] | None = None,
+        merge: bool = False,
     ) -> Pipeline[Any]:
         """Give a (left, right) pair for each item of this pipeline and each of ``other`` with an
         equal key. A key that is None or NaN matches nothing.
 
         >>> orders = server.read([{"id": 1, "amount": 20}, {"id": 2, "amount": 5}])
-        >>> orders.join(server.read([{"id": 1, "city": "Rome"}]), on="id").collect()
+        >>> cities = server.read([{"id": 1, "city": "Rome"}])
+        >>> orders.join(cities, on="id").collect()
         [({'id': 1, 'amount': 20}, {'id': 1, 'city': 'Rome'})]
+        >>> orders.join(cities, on="id", merge=True).collect()
+        [{'id': 1, 'amount': 20, 'city': 'Rome'}]
 
         Args:
             on: the key of both sides. If they differ, give ``left_on`` and ``right_on``.
             how: "inner"; "left", "right" or "outer", which also give the items of that side, or of
                 both, that match nothing, with None for the other; "semi" or "anti", which give the
                 left items that have a match, or that have none.
+            merge: give one dict for each pair of dicts. A key with one name on both sides occurs
+                once, other equal names get ``_right``, and the columns of a missing side are None.
         """
         kinds = get_args(plan.JoinKind)
         if how not in kinds:
             hint = did_you_mean(str(how), kinds)
             raise ConfigError(f"how is {shown(how)}{hint}; it can be {', '.join(kinds)}")
         keys = _join_keys(on, left_on, right_on)
-        return self._then(steps.JoinStep, name_call("join", keys[0]), keys, how, other=other)
+        name = name_call("join", keys[0])
+        if not isinstance(merge, bool):
+            raise ConfigError(f"merge is {shown(merge)}; it can be True or False")
+        pairs = self._then(steps.JoinStep, name, keys, how, other=other)
+        if not merge or how in ("semi", "anti"):
+            return pairs
+        from map_reduce.execution.pipeline.merged_rows import MergeRows
 
-    def collect(self) -> list[T_co]:
-        """Run the pipeline, and return all items."""
-        return self._run("collect()", plan.StoreItems()).result()
-
-    def __iter__(self) -> Iterator[T_co]:
-        """Run the pipeline, and yield its items, which need not fit in memory together."""
-        handle = self._run("iteration", plan.StoreItems())
-        handle.wait()
-        try:
-            yield from handle.stream()
-        finally:
-            handle.release()
-
-    def take(self, n: int) -> list[T_co]:
-        """Return the first ``n`` items.
-
-        Without a group, a sort, a join or a branch, only the beginning of the input is read.
-        """
-        count, step = check_count("take", n), self._step
-        if not count:
-            return []
-        if (
-            isinstance(step, steps.SortStep)
-            and count <= BEST_ITEMS_MAX
-            and self._options.seed is None
-        ):
-            return self._best(step.inputs[0], step, count, step.key, step.reverse)
-        from map_reduce.client.pipeline import preview
-
-        with one_run():
-            planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
-            return preview.take_first(self._runner, planned, self._options, count)
-
-    def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
-        """Return the ``n`` largest items, the largest first; equal ones in their order.
-
-        >>> server.read(["one", "three", "four"]).top(2, key=len)
-        ['three', 'four']
-        """
-        count, by = check_count("top", n), check_key("top", key)
-        if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
-            return self._then(steps.SortStep, name_call("top", count, by), by, True).take(count)
-        action = steps.Step(name_call("top", count, by), find_user_line(), ())
-        return self._best(self._step, action, count, by, reverse=True) if count else []
-
-    def count(self) -> int:
-        """Run the pipeline, and return the number of its items."""
-        handle = self._run("count()", plan.CountItems())
-        count = handle.count()
-        handle.release()
-        return count
-
-    def to_arrow(self, names: Sequence[str] | None = None) -> Any:
-        """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
-
-        Args:
-            names: other names for all columns.
-        """
-        from map_reduce.writers import arrow_table
-
-        arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
-        return self._run("to_arrow()", plan.StoreItems()).to_arrow(names)
-
-    def to_pandas(self, names: Sequence[str] | None = None) -> Any:
-        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
-        from map_reduce.writers import arrow_table
-
-        arrow_table.require_pyarrow()
-        return self._run("to_pandas()", plan.StoreItems()).to_pandas(names)
-
-    def save(
-        self,
-        folder: str | os.PathLike[str],
-        format: str = "jsonl",
-        *,
-        header: bool | Sequence[str] | None = None,
-        storage_options: Mapping[str, Any] | None = None,
-    ) -> list[Any]:
-        """Write the items, in order, into files ``part-00000…`` of a folder, and return their
-        paths.
-
-        The workers write the files. These get their names when all are complete.
-
-        Args:
-            folder: an empty folder, one that does not exist yet, or a place such as ``s3://…``.
-            format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
-                compressed, as in "csv.gz" or "jsonl.zst".
-            header: other names for the columns of CSV, or False for files without a header.
-            storage_options: for the file system of fsspec, as of :class:`Files`.
-
-        Raises:
-            OutputError: the folder is not empty, or an item cannot be written in this format.
-        """
-        from map_reduce.client.results import destinations
-
-        check_format(format, TASK_FORMATS)
-        check_header(header, format)
-        destinations.open_destination(folder, storage_options).check()
-        handle = self.start(save_as=format)
-        return handle.save(folder, format, header=header, storage_options=storage_options)
-
-    def start(self, name: str = "", *, save_as: str = "") -> PipelineHandle[T_co]:
-        """Start the pipeline, and return without waiting for its end.
-
-        On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
-
-        Args:
-            name: a name for people, shown in lists of jobs.
-            save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
-        """
-        if not save_as:
-            return self._run("start()", plan.StoreItems(), name)
-        check_format(save_as, TASK_FORMATS)
-        return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
-
-    def explain(self) -> str:
-        """Return the stages that would run, and what is fused, combined or broadcast in each.
-
-        With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
-        """
-        planned, options = self._plan("collect()", plan.StoreItems()), self._options
-        reuse = self._runner.forecast_reuse(planned, options) if options.cache else []
-        return explain.describe_plan(planned, reuse)
+        return pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)
+
+    def _derive(self, add_steps: Callable[..., steps.Step], *arguments: Any) -> Pipeline[Any]:
+        """Return the pipeline with the steps that a function of ``row_steps.py`` adds."""
+        last = add_steps(self._step, *arguments, self._runner.open_source)
+        return Pipeline(self._runner, last, self._options)
 
     def _then(
         self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...
@@ -574,50 +618,6 @@ class Pipeline(Generic[T_co]):
             options = merge_options(options, other._options)
         step = kind(name, find_user_line(), tuple(inputs), *fields)
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
-
-    def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
-        """Start a pipeline of pairs whose tasks write the files that a job would write."""
-        check_format(save_as, TASK_FORMATS)
-        handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
-        handle._is_as_job = True
-        return handle
-
-    def _plan(self, action: str, output: plan.StageOutput) -> Planned:
-        step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
-        last = self._with_places(self._step, shows_order=not isinstance(output, plan.CountItems))
-        planned = plan_pipeline(last, step, output, is_cached=is_cached)
-        return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
-
-    def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
-        """Return a step with the same items, whose random choices are the same on any cluster."""
-        has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
-        if self._options.seed is None and not has_sample:
-            return last
-        return placing.place_items(last, self._options, shows_order=shows_order)
-
-    def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
-        with one_run():
-            return self._runner.start(self._plan(action, output), self._options, name)
-
-    def _best(
-        self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
-    ) -> list[Any]:
-        """Return the first items of a sort, of which each task has kept its own first ones."""
-        output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
-        last = self._with_places(as_rows(last, key, self._runner.open_source), shows_order=True)
-        best: list[tuple[Any, Any]] = []
-        with one_run():
-            planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
-            handle = self._runner.start(planned, self._options)
-        try:
-            for pair in handle.stream():
-                best.append(pair)
-                if len(best) > 2 * count:
-                    best = choose_best(best, count, reverse)
-            return [item for _, item in choose_best(best, count, reverse)]
-        except IncomparableError as error:
-            handle.release()
-            raise BadKeyError(f"the keys {error}\n  in {action.name} at {action.place}") from None
 
 
 def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan.ItemKey]:
