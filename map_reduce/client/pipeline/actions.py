@@ -9,7 +9,8 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Any, Generic, TypeVar
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.pipeline import explain, placing, steps
 from map_reduce.client.pipeline.arguments import (
@@ -27,10 +28,11 @@ from map_reduce.client.pipeline.planner import (
     with_stored_groups,
 )
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import BadKeyError
+from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
+from map_reduce.util import text_traps
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
@@ -43,6 +45,14 @@ Columns = str | int | Sequence[str | int]
 
 KeyOf = Callable[[U], Any] | Columns
 """A function that returns an item's key, or the columns that are its key."""
+
+
+class _NoValue:
+    def __repr__(self) -> str:
+        return "<no value>"
+
+
+_NO_VALUE: Any = _NoValue()
 
 
 class Actions(Generic[T_co]):
@@ -61,8 +71,20 @@ class Actions(Generic[T_co]):
     def __reduce__(self) -> Any:
         raise TypeError("a pipeline runs only in the program that has made it")
 
+    if not TYPE_CHECKING:  # type checkers would accept any name
+
+        def __getattr__(self, name: str) -> Any:
+            from map_reduce.client.pipeline.foreign_names import ADVICE
+
+            advice = f"; write {ADVICE[name]}" if name in ADVICE else ""
+            raise AttributeError(f"'Pipeline' object has no attribute {name!r}{advice}")
+
     def collect(self) -> list[T_co]:
-        """Run the pipeline, and return all items."""
+        """Run the pipeline, and return all items.
+
+        >>> server.read(range(3)).collect()
+        [0, 1, 2]
+        """
         return self._run("collect()", plan.StoreItems()).result()
 
     def __iter__(self) -> Iterator[T_co]:
@@ -78,6 +100,9 @@ class Actions(Generic[T_co]):
         """Return the first ``n`` items.
 
         Without a group, a sort, a join or a branch, only the beginning of the input is read.
+
+        >>> server.read(range(1_000_000)).take(2)
+        [0, 1]
         """
         count, step = check_count("take", n), self._step
         if not count:
@@ -111,14 +136,56 @@ class Actions(Generic[T_co]):
         return self._best(self._step, action, count, by, reverse=True) if count else []
 
     def count(self) -> int:
-        """Run the pipeline, and return the number of its items."""
+        """Run the pipeline, and return the number of its items.
+
+        >>> server.read(["a b", "c"]).flat_map(str.split).count()
+        3
+        """
         handle = self._run("count()", plan.CountItems())
         count = handle.count()
         handle.release()
         return count
 
+    def reduce(self, function: Callable[[T_co, T_co], U], initial: U = _NO_VALUE) -> U:
+        """Fold the items in their order into one value, as :func:`functools.reduce` does.
+
+        >>> server.read(["a", "b", "c"]).reduce(lambda left, right: left + right, initial=">")
+        '>abc'
+
+        Args:
+            function: makes one value of two. Each task folds its own items, and then their results
+                are folded. So it must be associative, and accept its own results on both sides.
+            initial: comes before the first item, and is the result if there are no items.
+
+        Raises:
+            InputError: there are no items, and no ``initial``.
+        """
+        from map_reduce.client.pipeline import reducing
+
+        first = () if initial is _NO_VALUE else (initial,)
+        last = reducing.add_fold(self._step, function, first)
+        handle = Actions(self._runner, last, self._options)._run("reduce()", plan.StoreItems())
+        folded: U = reducing.get_folded(handle, first)
+        return folded
+
+    def show(self, n: int = 10) -> None:
+        """Print the first ``n`` items as a table, with the columns that :meth:`save` writes.
+
+        >>> server.read([{"city": "Rome", "sales": 12}, {"city": "Oslo", "sales": 3}]).show(1)
+        city  sales
+        Rome     12
+        … and more
+        """
+        from map_reduce.client.pipeline import showing
+
+        count = check_count("show", n)
+        showing.show_items(self.take(count + 1), count)
+
     def to_arrow(self, names: Sequence[str] | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
+
+        >>> server.read([("Rome", 2)]).to_arrow(["city", "sales"]).to_pylist()
+        [{'city': 'Rome', 'sales': 2}]
 
         Args:
             names: other names for all columns.
@@ -129,7 +196,12 @@ class Actions(Generic[T_co]):
         return self._run_for_table("to_arrow()").to_arrow(names)
 
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
-        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
+
+        >>> server.read([{"city": "Rome", "sales": 2}]).to_pandas()
+           city  sales
+        0  Rome      2
+        """
         from map_reduce.writers import arrow_table
 
         arrow_table.require_pyarrow()
@@ -138,43 +210,79 @@ class Actions(Generic[T_co]):
     def save(
         self,
         folder: str | os.PathLike[str],
-        format: str = "jsonl",
+        format: str = "",
         *,
         header: bool | Sequence[str] | None = None,
         storage_options: Mapping[str, Any] | None = None,
+        mode: Literal["error", "overwrite", "append"] = "error",
+        partition_by: str | Sequence[str] | None = None,
+        single_file: bool = False,
     ) -> list[Any]:
         """Write the items, in order, into files ``part-00000…`` of a folder, and return their
         paths.
 
         The workers write the files. These get their names when all are complete.
 
+        >>> rows = server.read([{"city": "Rome", "amount": 10}])
+        >>> [path] = rows.save("sales.csv", single_file=True, mode="overwrite")
+        >>> path.read_text().splitlines()
+        ['city,amount', 'Rome,10']
+
         Args:
-            folder: an empty folder, one that does not exist yet, or a place such as ``s3://…``.
+            folder: a folder, which need not exist yet, or a place such as ``s3://…``.
             format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
-                compressed, as in "csv.gz" or "jsonl.zst".
+                compressed, as in "csv.gz" or "jsonl.zst". Without it, an ending of ``folder`` such
+                as ".parquet" decides, and the default is "jsonl".
             header: other names for the columns of CSV, or False for files without a header.
             storage_options: for the file system of fsspec, as of :class:`Files`.
+            mode: what happens to the files of an earlier ``save``. "error" refuses them,
+                "overwrite" replaces them when the new files are complete, and "append" adds files
+                with the same columns. Other files are always refused.
+            partition_by: one or more columns, whose values name folders such as ``year=2026``.
+            single_file: write one file, whose path is ``folder``.
 
         Raises:
-            OutputError: the folder is not empty, or an item cannot be written in this format.
+            OutputError: ``mode`` does not allow the files that are there, or an item cannot be
+                written in this format.
         """
-        from map_reduce.client.results import destinations
+        from map_reduce.client.results import destinations, save_options
 
+        if format:
+            check_format(format, TASK_FORMATS)
+        options = save_options.check_save_options(mode, partition_by, single_file)
+        format = save_options.choose_format(folder, format, options, has_header=bool(header))
         check_format(format, TASK_FORMATS)
         check_header(header, format)
-        destinations.open_destination(folder, storage_options).check()
-        handle = self.start(save_as=format)
-        return handle.save(folder, format, header=header, storage_options=storage_options)
+        destinations.open_destination(folder, storage_options, options, format).check()
+        handle = self.start(save_as=format, partition_by=options.partition_by)
+        return handle.save(
+            folder, format, header=header, storage_options=storage_options, **options._asdict()
+        )
 
-    def start(self, name: str = "", *, save_as: str = "") -> PipelineHandle[T_co]:
+    def start(
+        self, name: str = "", *, save_as: str = "", partition_by: str | Sequence[str] | None = None
+    ) -> PipelineHandle[T_co]:
         """Start the pipeline, and return without waiting for its end.
 
         On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
 
+        >>> handle = server.read([1, 2]).map(str).start("texts")
+        >>> handle.result()
+        ['1', '2']
+
         Args:
             name: a name for people, shown in lists of jobs.
             save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
+            partition_by: with ``save_as``, let them write partitions; see :meth:`save`.
         """
+        if partition_by:
+            from map_reduce.client.results.save_options import check_partition_by
+
+            if not save_as:
+                raise ConfigError("partition_by is for files; pass their format as save_as too")
+            check_format(save_as, TASK_FORMATS)
+            output = plan.WritePartitions(save_as, check_partition_by(partition_by))
+            return self._run(name_call("save", save_as), output, name)
         if not save_as:
             return self._run("start()", plan.StoreItems(), name)
         check_format(save_as, TASK_FORMATS)
@@ -184,6 +292,12 @@ class Actions(Generic[T_co]):
         """Return the stages that would run, and what is fused, combined or broadcast in each.
 
         With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
+
+        >>> server.read(["a b"]).flat_map(str.split).count_by().explain()
+        stage 1
+          read a list of 1
+            flat_map(split)
+          shuffle for count_by(), combined in each map task
         """
         planned, options = self._plan("collect()", plan.StoreItems(), runs=False), self._options
         reuse = []
@@ -254,21 +368,23 @@ class Actions(Generic[T_co]):
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
-        best: list[tuple[Any, Any]] = []
         with one_run():
             last = self._with_earlier_runs(as_rows(last, key, self._runner.open_source))
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
             handle = self._runner.start(planned, self._options)
+            pairs, where = handle.stream(), f"{action.name} at {action.place}"
+            best = [*islice(pairs, text_traps.KEYS_MAX)]
+            text_traps.check_best(best, key, where)  # each task can have had too few
         try:
-            for pair in handle.stream():
+            for pair in pairs:
                 best.append(pair)
                 if len(best) > 2 * count:
                     best = choose_best(best, count, reverse)
             return [item for _, item in choose_best(best, count, reverse)]
         except IncomparableError as error:
             handle.release()
-            raise BadKeyError(f"the keys {error}\n  in {action.name} at {action.place}") from None
+            raise BadKeyError(f"the keys {error}\n  in {where}") from None
 
 
 def _has_limit_or_persist(last: steps.Step) -> bool:
