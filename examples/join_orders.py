@@ -4,23 +4,21 @@ In the top folder of the clone:
 python examples/join_orders.py
 """
 
+from datetime import date
+
 from map_reduce import Csv, ServerInterface, reducers
 
 server = ServerInterface()
-orders = server.read(Csv("examples/sample_orders.csv"))
-customers = server.read(Csv("examples/sample_customers.csv"))
-parcels = server.read(Csv("examples/sample_parcels.csv"))
+orders = server.read(Csv("examples/sample_orders.csv", types="infer"))
+customers = server.read(Csv("examples/sample_customers.csv", types="infer"))
+parcels = server.read(Csv("examples/sample_parcels.csv", types="infer"))
 
-# Revenue by country. A join gives (left, right) pairs.
-sales = orders.join(customers, on="customer_id")
-amounts = sales.map(lambda pair: (pair[1]["country"], float(pair[0]["amount"])))
-print(amounts.reduce_by_key(reducers.sum).sort().collect())
-
-# Orders by country. The order of an unknown customer counts for None.
-print(orders.join(customers, on="customer_id", how="left").count_by("country").sort().collect())
+# Orders and revenue by country. The order of an unknown customer counts for None.
+sales = orders.join(customers, on="customer_id", how="left", merge=True)
+sales.aggregate("country", orders=reducers.count, total=("amount", reducers.sum)).sort("country").show()
 
 # The Italian orders with the highest value that was still to be shipped on 15 March.
-placed = sales.filter(lambda pair: pair[1]["country"] == "Italy" and pair[0]["date"] < "2026-03-15")
-late = parcels.filter(lambda parcel: parcel["shipped"] > "2026-03-15").join(placed, on="order_id")
-values = late.map(lambda pair: (pair[0]["order_id"], float(pair[0]["value"])))
-print(values.reduce_by_key(reducers.sum).top(10, key=1))
+day = date(2026, 3, 15)
+placed = sales.filter(lambda sale: sale["country"] == "Italy" and sale["date"] < day)
+late = parcels.filter(lambda parcel: parcel["shipped"] > day).join(placed, "order_id", how="semi")
+late.aggregate("order_id", value=("value", reducers.sum)).sort("value", reverse=True).show()
