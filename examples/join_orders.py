@@ -15,7 +15,8 @@ parcels = server.read(Csv("examples/sample_parcels.csv", types="infer"))
 
 # Orders and revenue by country. The order of an unknown customer counts for None.
 sales = orders.join(customers, on="customer_id", how="left", merge=True)
-sales.aggregate("country", orders=reducers.count, total=("amount", reducers.sum)).sort("country").show()
+revenue = sales.aggregate("country", orders=reducers.count, total=("amount", reducers.sum))
+revenue.sort("country").show()
 
 # The Italian orders with the highest value that was still to be shipped on 15 March.
 day = date(2026, 3, 15)
