@@ -73,7 +73,7 @@ def test_a_filter_does_not_change_the_form_of_the_files(shell, flags):
 
 @pytest.mark.parametrize(
     ("flags", "expected"),
-    [("--format parquet", (set(), [])), ("--write-header", ({".csv"}, ["key,value"]))],
+    [("--format parquet", ({".parquet"}, [])), ("--write-header", ({".csv"}, ["key,value"]))],
 )
 def test_a_filter_that_leaves_nothing_gives_the_files_of_an_empty_job(shell, flags, expected):
     shell(f"{SUMS} --reduce sum {flags} --where False --output none")
