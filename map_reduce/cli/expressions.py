@@ -131,7 +131,7 @@ class Inline:
         try:
             return self._function(*arguments)
         except KeyError as error:
-            name = error.args[0] if error.args else None
+            name: Any = error.args[0] if error.args else None
             if self.parameters or name not in _names_of_members(self.tree):
                 raise
             hint = did_you_mean(name, map(str, arguments[0]))

@@ -269,7 +269,8 @@ class Query:
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
-        reduce, combine = self._reduce, self.functions.get("combine")
+        reduce: Any = self._reduce
+        combine = self.functions.get("combine")
         if not self._has_values_as_text:
             return pairs.reduce_by_key(reduce, combine)
         if convert := self._choose_conversion():
