@@ -102,6 +102,8 @@ class SortStep(Step, frozen=True, eq=False):
 
 
 class JoinStep(Step, frozen=True, eq=False):
+    """Pairs the items of its two inputs whose keys are equal."""
+
     keys: tuple[ItemKey, ItemKey]
     how: JoinKind
     blank_sides: tuple[Step | None, Step | None] = (None, None)
