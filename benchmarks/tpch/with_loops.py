@@ -128,7 +128,7 @@ def order_priority(table: Tables) -> Rows:
 
 def local_supplier_volume(table: Tables) -> Rows:
     nations, revenues = nations_of(table, "ASIA"), sums()
-    suppliers = dict(table("supplier", "s_suppkey s_nationkey"))
+    suppliers: dict[int, int] = dict(table("supplier", "s_suppkey s_nationkey"))
     homes = table("customer", "c_custkey c_nationkey")
     customers = {key: nation for key, nation in homes if nation in nations}
     orders = {
@@ -202,7 +202,7 @@ def product_type_profit(table: Tables) -> Rows:
     parts = {key for key, name in table("part", "p_partkey p_name") if "green" in name}
     offers = table("partsupp", "ps_partkey ps_suppkey ps_supplycost")
     costs = {(part, supplier): cost for part, supplier, cost in offers if part in parts}
-    days = dict(table("orders", "o_orderkey o_orderdate"))
+    days: dict[int, date] = dict(table("orders", "o_orderkey o_orderdate"))
     for order, part, supplier, quantity, price, discount in table(
         "lineitem", "l_orderkey l_partkey l_suppkey l_quantity l_extendedprice l_discount"
     ):
@@ -325,7 +325,8 @@ def small_quantity_revenue(table: Tables) -> Rows:
 
 
 def large_volume_customers(table: Tables) -> Rows:
-    quantities, names = sums(), dict(table("customer", "c_custkey c_name"))
+    quantities = sums()
+    names: dict[int, str] = dict(table("customer", "c_custkey c_name"))
     for order, quantity in table("lineitem", "l_orderkey l_quantity"):
         quantities[order] += quantity
     large = {order: quantity for order, quantity in quantities.items() if quantity > 300}
