@@ -133,7 +133,10 @@ def less(one: Any, other: Any) -> bool:
                 if otherwise:
                     return otherwise < 0
     except IncomparableError as error:
-        raise IncomparableError((one, other), error.parts) from error
+        from map_reduce.util.descending import as_given  # late: it needs this module
+
+        parts = as_given(error.parts[0]), as_given(error.parts[1])
+        raise IncomparableError((as_given(one), as_given(other)), parts) from error
     return False
 
 

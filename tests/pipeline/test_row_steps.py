@@ -3,17 +3,28 @@
 import math
 import random
 import threading
-from datetime import date
+from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
+from fractions import Fraction
+from itertools import product
 
 import pytest
 
 from map_reduce import Cache, Options, reducers
-from map_reduce.errors import ConfigError, FunctionError, MapError, ReduceError
+from map_reduce.errors import (
+    BadKeyError,
+    ConfigError,
+    FunctionError,
+    MapError,
+    MapReduceWarning,
+    ReduceError,
+)
 from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
 from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.reducers.figures import NO_ROW, ROWS_PER_PART_MAX, Figure, FiguresReducer
 from map_reduce.reducers.ready_made import SeveralValues
+from map_reduce.util.descending import as_given, descending
+from map_reduce.util.ordering import less
 
 SALES = [
     {"city": "Rome", "year": 2025, "amount": 5},
@@ -231,3 +242,59 @@ def test_a_key_of_another_length_than_the_directions(read):
 def test_arguments_are_checked_at_once(read, step, message):
     with pytest.raises((ConfigError, FunctionError), match=message):
         step(read(SALES))
+
+
+def test_mirrored_values_have_the_opposite_order():
+    noon = datetime(2026, 1, 1, 12)
+    east = timezone(timedelta(hours=2))
+    for values in (
+        [
+            None,
+            math.nan,
+            -math.inf,
+            0,
+            True,
+            1.0,
+            2**70,
+            Fraction(1, 3),
+            Decimal("1." + "0" * 40 + "1"),
+        ],
+        [None, "", "\0", "a", "a\0", "ab", "é", "\ud800", "\uffff", "😀"],
+        [None, date.min, date.max, noon.date()],
+        [datetime.min, datetime.max, noon],
+        [
+            noon.replace(tzinfo=east),
+            noon.replace(tzinfo=timezone.utc),
+            noon.replace(hour=14, tzinfo=east),
+        ],
+        [None, (), (1, None), (1, "a"), (2,)],
+    ):
+        for one, other in product(values, repeat=2):
+            assert less(descending(one), descending(other)) == less(other, one), (one, other)
+            assert one != one or as_given(descending(one)) == (one,)
+
+
+def test_mixed_directions_are_one_sort_that_shows_the_keys_as_given(read):
+    rows = read([{"a": 1, "b": "9"}, {"a": 1, "b": "100"}])
+    ordered = rows.sort(["a", "b"], reverse=[False, True])
+    assert ordered.explain().count("shuffle") == 1
+    assert "store the best 1 items" in ordered.limit(1).explain()
+    with pytest.warns(MapReduceWarning, match="""'9' ranks above '100'.*"b": int"""):
+        assert [row["b"] for row in ordered.collect()] == ["9", "100"]
+    with pytest.raises(BadKeyError, match=r"\('x', 1\)"):
+        read([("x", 1), (5, 1)]).sort(reverse=[True, False]).collect()
+
+
+def test_each_call_is_one_numbered_step(read):
+    rows = read(SALES)
+    merged = rows.join(rows.aggregate("city", n=reducers.count), on="city", merge=True)
+    failing = merged.aggregate(n=reducers.count).limit(1).map(lambda row: 1 / 0)
+    assert [line.split()[0] for line in repr(failing).splitlines()[2:]] == [
+        "1.",
+        "2.",
+        "3.",
+        "4.",
+        "5.",
+    ]
+    with pytest.raises(MapError, match="step 5, map"):
+        failing.collect()

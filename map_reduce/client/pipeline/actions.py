@@ -30,6 +30,7 @@ from map_reduce.client.pipeline.planner import (
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.keys import as_written
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
 from map_reduce.util import text_traps
@@ -375,7 +376,7 @@ class Actions(Generic[T_co]):
             handle = self._runner.start(planned, self._options)
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
-            text_traps.check_best(best, key, where)  # each task can have had too few
+            text_traps.check_best(best, as_written(key), where)  # each task can have had too few
         try:
             for pair in pairs:
                 best.append(pair)

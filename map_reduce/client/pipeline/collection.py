@@ -621,7 +621,9 @@ class Pipeline(Actions[T_co]):
             right if how in ("left", "outer") else None,
         )
         pairs._step = replace(pairs._step, blank_sides=blank_sides)
-        return pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
+        merged = pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
+        merged._step = replace(merged._step, is_part=True)
+        return merged
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
         return self._then(steps.ItemStep, name, operation)

@@ -107,7 +107,7 @@ def with_earlier_runs(
             new[step] = steps.ReadStep(step.name, step.place, (), (found[step],), left_out + 1)
             left_out = 0
         elif step not in needed:
-            left_out += not isinstance(step, steps.ReadStep)
+            left_out += not (isinstance(step, steps.ReadStep) or step.is_part)
         elif isinstance(step, steps.PersistStep):
             new[step] = steps.RebalanceStep(step.name, step.place, (new[step.inputs[0]],))
         else:

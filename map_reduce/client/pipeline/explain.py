@@ -21,7 +21,10 @@ class PlanText(str):
 
 def describe_steps(last: steps.Step) -> str:
     """List the steps of a pipeline. A step names its inputs, unless it takes the one above it."""
-    ordered = steps.in_running_order(last)
+    ordered, whole = [], dict[steps.Step, steps.Step]()
+    for step in steps.in_running_order(last):
+        whole[step] = whole[step.inputs[0]] if step.is_part and step.inputs else step
+        ordered += [] if step.is_part else [step]
     names: dict[steps.Step, str] = {
         step: step.name for step in ordered if isinstance(step, steps.ReadStep)
     }
@@ -31,8 +34,9 @@ def describe_steps(last: steps.Step) -> str:
     lines = ["Pipeline"]
     for above, step in zip([None, *ordered], ordered, strict=False):
         number = f"{numbers[step]}." if step in numbers else ""
-        inputs = " and ".join(names[earlier] for earlier in step.inputs)
-        has_other_inputs = step.inputs and step.inputs != (above,)
+        taken = tuple(whole[earlier] for earlier in step.inputs)
+        inputs = " and ".join(names[earlier] for earlier in taken)
+        has_other_inputs = taken and taken != (above,)
         lines.append(f"  {number:3} {step.name}{f' of {inputs}' if has_other_inputs else ''}")
     return "\n".join(lines)
 

@@ -157,7 +157,7 @@ class _Planner:
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
             return _Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
         if step.name != steps.HELPER:
-            self._steps_so_far += 1
+            self._steps_so_far += not step.is_part
             self._numbers[step] = self._steps_so_far
         flow = inputs[0]
         match step:

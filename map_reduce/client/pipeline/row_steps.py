@@ -4,7 +4,7 @@
 select, assign      a map
 aggregate           a map to (key, values), a reduction, and a map to rows. Without a key, one
                     more pair makes sure that the group exists
-sort                a stable sort for each run of columns with one direction, the last run first
+sort                a sort by a key whose descending parts are mirrored
 =================== ===========================================================================
 """
 
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import groupby
 from typing import Any
 
 from map_reduce import reducers
@@ -75,43 +74,37 @@ def aggregate(
 
     name, place = name_call("aggregate", key_names or None), find_user_line()
     last = as_rows(last, (*_as_tuple(key), *sources), open_source)
-    last = _map(f"values for {name}", last, rows.KeyAndValues(key, tuple(sources)))
+    last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
     if key == ():
         source = open_source([((), NO_ROW)])
         source.name = "an empty group"
-        empty = steps.ReadStep(f"read({source.name})", place, (), (source,))
-        last = steps.ConcatStep("concat()", place, (last, empty))
-    last = steps.ReduceStep(name, place, (last,), FiguresReducer(figures), None)
-    return _map(f"rows of {name}", last, rows.GroupAsRow(key_names))
+        empty = steps.ReadStep(f"read({source.name})", place, (), (source,), is_part=True)
+        last = steps.ConcatStep("concat()", place, (last, empty), is_part=True)
+    last = steps.ReduceStep(name, place, (last,), FiguresReducer(figures), None, is_part=True)
+    as_row = plan.MapItems(rows.GroupAsRow(key_names))
+    return steps.ItemStep(f"rows of {name}", place, (last,), as_row, is_part=True)
 
 
 def sort(
     last: steps.Step, key: plan.ItemKey, directions: Sequence[Any], open_source: OpenSource
 ) -> steps.Step:
-    """Return the last step of a sort with one direction for each part of the key."""
+    """Return the step of a sort with one direction for each part of the key."""
     if not directions or any(one not in (True, False) for one in directions):
         raise ConfigError(
             f"reverse is {shown(directions)}; it can be True, False, or a list with one of these "
             "for each column"
         )
-    name, place = name_call("sort", key), find_user_line()
+    name, reverse = name_call("sort", key), all(directions)
     has_columns = key is not None and not callable(key)
-    if has_columns:
-        columns = _as_tuple(key)
-        if len(columns) != len(directions):
-            raise ConfigError(
-                f"{name} needs one direction for each column, but reverse is {shown(directions)}"
-            )
-        last = as_rows(last, key, open_source)
-    else:
-        columns = tuple(range(len(directions)))
-        last = _map(f"keys for {name}", last, rows.KeyBeforeItem(key, len(directions)))
-    pairs = zip(columns, map(bool, directions), strict=True)
-    runs = [(way, [column for column, _ in run]) for way, run in groupby(pairs, lambda p: p[1])]
-    for reverse, run in reversed(runs):
-        own_name = f"{name} {name_call('by', tuple(run))}" if runs[1:] else name
-        last = steps.SortStep(own_name, place, (last,), tuple(run) if run[1:] else run[0], reverse)
-    return last if has_columns else _map(f"items of {name}", last, rows.without_key)
+    if has_columns and len(_as_tuple(key)) != len(directions):
+        raise ConfigError(
+            f"{name} needs one direction for each column, but reverse is {shown(directions)}"
+        )
+    last = as_rows(last, key, open_source)
+    turned = tuple(bool(one) != reverse for one in directions)
+    if any(turned) or (not has_columns and len(directions) > 1):
+        key = rows.DirectedKey(key, turned)
+    return steps.SortStep(name, find_user_line(), (last,), key, reverse)
 
 
 def _map(name: str, last: steps.Step, function: Callable[[Any], Any]) -> steps.Step:

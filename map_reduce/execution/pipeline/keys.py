@@ -25,8 +25,10 @@ def key_function(key: ItemKey) -> KeyFunction:
 
 
 def as_written(key: Any) -> Any:
-    """Return a key of a plan without the wrapper that it has if items carry places."""
-    return getattr(key, "key", key) if isinstance(key, PlanFunction) else key
+    """Return a key of a plan without its wrappers, for places and for directions."""
+    while isinstance(key, PlanFunction) and hasattr(key, "key"):
+        key = key.key
+    return key
 
 
 def _column_getter(name: str | int) -> KeyFunction:

@@ -14,6 +14,7 @@ from typing import Any
 from map_reduce.errors import shown
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
+from map_reduce.util.descending import descending
 
 ValueSource = Callable[[Any], Any] | str | int | None
 """Where a value comes from: a function of the row, a column, or (None) the row itself."""
@@ -120,22 +121,24 @@ class GroupAsRow(PlanFunction, frozen=True):
         return dict(zip(self.key, key, strict=True), **figures)
 
 
-class KeyBeforeItem(PlanFunction, frozen=True):
-    """Makes a tuple of the ``length`` parts of an item's key, and then the item."""
+class DirectedKey(PlanFunction, frozen=True, dict=True):
+    """Gives an item's key, with the opposite order in the parts for which ``turned`` is true."""
 
     key: ItemKey
-    length: int
+    turned: tuple[bool, ...]
 
     def __call__(self, item: Any) -> tuple[Any, ...]:
-        key = self.key(item) if callable(self.key) else item
-        if not isinstance(key, tuple | list) or len(key) != self.length:
+        key, length = self._get_key(item), len(self.turned)
+        if not isinstance(key, tuple | list) or len(key) != length:
             raise ValueError(
-                f"reverse has {self.length} directions, so each key must be a tuple of "
-                f"{self.length} values, not {shown(key)}"
+                f"reverse has {length} directions, so each key must be a tuple of {length} values, "
+                f"not {shown(key)}"
             )
-        return (*key, item)
+        parts: list[Any] = []
+        for part, is_turned in zip(key, self.turned, strict=True):
+            parts += descending(part) if is_turned else (part,)
+        return tuple(parts)
 
-
-def without_key(keyed: tuple[Any, ...]) -> Any:
-    """Return the item of a result of :class:`KeyBeforeItem`."""
-    return keyed[-1]
+    @cached_property
+    def _get_key(self) -> KeyFunction:
+        return key_function(self.key)
