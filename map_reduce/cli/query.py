@@ -1,8 +1,9 @@
 """Translates the flags of ``map-reduce run`` into the steps of a pipeline.
 
 The steps are always in this order: ``--where``, then ``--map`` or ``--key`` and ``--value``, then
-``--reduce``, then ``--sort``. Fields become ``maps.fields`` and ``reduce_by_key``, which work on
-whole columns. The keys of the cache depend on these steps, so other steps would lose its entries.
+``--reduce``, then ``--sort``. Values that can be missing, or have to become numbers, go through
+``aggregate``. Pairs that need neither, such as those of ``maps.fields``, go to ``reduce_by_key``.
+The steps after a function of the user are part of its keys in the cache, so they have to stay.
 """
 
 from __future__ import annotations
@@ -184,9 +185,8 @@ class Query:
                 items = items.map(steps.without_key)
             items = self._apply_reducers(items)
         elif self._options.top is not None:
-            items = items.map(steps.counted_pair).flat_map(
-                steps.WithNumber(self._notation.to_number_or_text, self._counter_name)
-            )
+            with_number = steps.WithNumber(self._notation.to_number_or_text, self._counter_name)
+            items = items.map(steps.counted_pair).flat_map(with_number)
         return self._sort(items) if self._options.sort else items
 
     def _sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
@@ -194,12 +194,8 @@ class Query:
         of_pairs = self.layout.value_names is not None
         function = self._map or self._key or self._value
         has_fields = self._gives_items if self._map else function is not None
-        as_text = items.sort(0 if of_pairs else None)
         if not has_fields or (isinstance(function, Inline) and function.asks_for_text):
-            return as_text
-        options = self._options
-        if options.cache or options.depends_on or options.cache_version is not None:
-            items = as_text  # the keys of stored entries include this step
+            return items.sort(0 if of_pairs else None)
         mark = self._notation.decimal or self._notation.recognised
         return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))
 
@@ -269,31 +265,25 @@ class Query:
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
-        reduce: Any = self._reduce
-        combine = self.functions.get("combine")
-        if not self._has_values_as_text:
-            return pairs.reduce_by_key(reduce, combine)
-        if convert := self._choose_conversion():
-            keeps_text = reducers.count_distinct in self._reducers.values()
-            text_reducer = next(iter(self._text_reducers), "")
-            with_number = steps.WithNumber(convert, self._counter_name, text_reducer, keeps_text)
-            reduce = _figures_of_numbers_and_texts(self._reducers) if keeps_text else reduce
-            return pairs.flat_map(with_number).reduce_by_key(reduce, combine)
-        has_values = self._map or self._value
-        counts = [name for name, part in self._reducers.items() if has_values and part in _COUNTING]
-        wrapped = {
-            name: steps.CountOfPresent(self._reducers[name], "" if at else self._counter_name)
-            for at, name in enumerate(counts)
-        }
-        results = pairs.reduce_by_key(self._reduce_with(wrapped), combine)
-        only_counts = len(counts) == len(self._reducers)
-        return results.filter(steps.has_values) if only_counts and not self._is_total else results
+        combine, convert = self.functions.get("combine"), self._choose_conversion()
+        counts = (self._map or self._value) and any(r in _COUNTING for r in self._reducers.values())
+        text_reducer = next(iter(self._text_reducers), "") if convert else ""
+        if self._has_values_as_text and convert and combine:  # aggregate takes no combiner
+            pairs = pairs.flat_map(steps.WithNumber(convert, self._counter_name, text_reducer))
+        if combine or not (self._has_values_as_text and (convert or counts)):
+            return pairs.reduce_by_key(self.functions["reduce"], combine)
+        from map_reduce.reducers.figures import FigureWithNone  # late: plain jobs do not need it
 
-    def _reduce_with(self, wrapped: Mapping[str, Any]) -> Any:
-        """Return ``--reduce`` with these in place of its reducers of the same names."""
-        if not wrapped:
-            return self._reduce
-        return wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
+        keeps_missing = not convert and bool(self._text_reducers or self._is_total)
+        as_row = steps.PairAsRow(convert, self._counter_name, text_reducer, keeps_missing)
+        figures: dict[str, Any] = {
+            f"--reduce {name or self._options.reduce}": (
+                (2, part) if part in _COUNTING else FigureWithNone(1, part)
+            )
+            for name, part in self._reducers.items()
+        }
+        rows = pairs.flat_map(as_row).aggregate(0, **figures)
+        return rows.map(steps.RowAsPair(tuple(self._reducers)))
 
     def _check_rankings(self, field: int | str, notation: Notation) -> None:
         """Let reducers such as ``max`` warn if they rank the numbers in this field as text."""
@@ -305,7 +295,8 @@ class Query:
             if isinstance(part, reducers.Reducer) and _compares(part) and not _calculates(part)
         }
         if wrapped:
-            self._reduce = self.functions["reduce"] = self._reduce_with(wrapped)
+            reduce = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
+            self._reduce = self.functions["reduce"] = reduce
 
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Apply ``--key`` and ``--value``."""
@@ -427,18 +418,6 @@ def _compares(reducer: Any) -> bool:
     if isinstance(reducer, reducers.Reducer):
         return reducer.name.partition("(")[0] in _COMPARING
     return isinstance(reducer, Inline) and not reducer.names.isdisjoint(_COMPARING)
-
-
-def _figures_of_numbers_and_texts(parts: Mapping[str, Any]) -> reducers.Reducer:
-    """Return the reducer of ``aggregate`` for (number, text); ``count_distinct`` gets the texts."""
-    from map_reduce.reducers.figures import Figure, FiguresReducer  # late: few commands need it
-
-    return FiguresReducer(
-        tuple(
-            Figure(name, part, int(part is reducers.count_distinct), False, "")
-            for name, part in parts.items()
-        )
-    )
 
 
 def _half(function: Any, half: int) -> Function:

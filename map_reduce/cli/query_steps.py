@@ -165,25 +165,29 @@ class WithNumber:
     Attributes:
         counter_name: of the counter of missing values.
         text_reducer: a reducer that would get the unchanged values if it were alone.
-        keeps_text: whether the value is a tuple of the number and its text.
     """
 
-    convert: Callable[[Any], Any]
-    counter_name: str = WITHOUT_VALUE
+    convert: Callable[[Any], Any] | None
+    counter_name: str = WITHOUT_VALUE  # stored pickles can lack all fields but the first
     text_reducer: str = ""
-    keeps_text: bool = False
 
-    def __call__(self, pair: Any) -> list[tuple[Any, Any]]:
+    def __call__(self, pair: Any) -> list[tuple[Any, ...]]:
         key, value = pair
-        number = None if _is_missing(value) else self.convert(value)
-        if number is None or (type(number) is str and _NOT_AVAILABLE.fullmatch(number)):
+        return [] if (number := self._read(value)) is None else [(key, number)]
+
+    def _read(self, value: Any) -> Any:
+        number = None if _is_missing(value) else value
+        if self.convert and number is not None:
+            number = self.convert(value)
+            number = None if type(number) is str and _NOT_AVAILABLE.fullmatch(number) else number
+        if number is None:
             counter(self.counter_name).add()
             if self.text_reducer:
                 self._warn(f"does not get the missing value {shown(value)}")
-            return []
+            return None
         if self.text_reducer and number is not value and ZERO_PADDED.match(value):
             self._warn(f"gets {shown(value)} as the number {number}")
-        return [(key, (number, value) if self.keeps_text else number)]
+        return number
 
     def _warn(self, seen: str) -> None:
         warn(
@@ -193,33 +197,30 @@ class WithNumber:
         )
 
 
-class CountOfPresent(Reducer):
-    """``count`` or ``count_distinct`` without the missing values, which other reducers still get.
+@dataclass(frozen=True)
+class PairAsRow(WithNumber):
+    """Gives a row for ``aggregate``: the key, the value, and what counts get: its text, or None."""
 
-    Args:
-        counter_name: of the counter of missing values; "" for none.
-    """
+    keeps_missing: bool = False
 
-    def __init__(self, count: Reducer, counter_name: str) -> None:
-        super().__init__(count.name)
-        self._count, self._counter_name = count, counter_name
-
-    def __reduce__(self) -> Any:
-        return CountOfPresent, (self._count, self._counter_name)
-
-    def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        return self._count(key, [self._combine(key, batch) for batch in in_batches(values)])
-
-    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        present = [value for value in values if not _is_missing(value)]
-        if self._counter_name and len(present) < len(values):
-            counter(self._counter_name).add(len(values) - len(present))
-        return self._count.combine(key, present)
+    def __call__(self, pair: Any) -> list[tuple[Any, ...]]:
+        key, value = pair
+        if (number := self._read(value)) is not None:
+            return [(key, number, value)]
+        return [(key, value, None)] if self.keeps_missing else []
 
 
-def has_values(pair: Any) -> bool:
-    """Return whether the counts of a key show a value that is not missing."""
-    return any(pair[1].values()) if isinstance(pair[1], dict) else bool(pair[1])
+@dataclass(frozen=True)
+class RowAsPair:
+    """Gives a row of ``aggregate`` as the result of a job. A single reducer has the name ""."""
+
+    names: tuple[Any, ...]
+
+    def __call__(self, row: dict[str, Any]) -> tuple[Any, Any]:
+        key, *figures = row.values()
+        return key, figures[0] if self.names == ("",) else dict(
+            zip(self.names, figures, strict=True)
+        )
 
 
 class RankingOfTexts(Reducer):

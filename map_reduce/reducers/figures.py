@@ -68,6 +68,13 @@ class Figure(NamedTuple):
         return name in ("min", "max", "top", "bottom") and not getattr(self.reducer, "key", None)
 
 
+class FigureWithNone(NamedTuple):
+    """A (column, reducer) for ``aggregate`` whose reducer also gets None, as those of jobs do."""
+
+    source: Any
+    reducer: Any
+
+
 class _FiguresPart(Part):
     """A list of values, or of combined values, for each figure."""
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import pickle
 from pathlib import Path
 
 import pytest
 
-from map_reduce import reducers
 from map_reduce.cli.expressions import Inline, Notation
-from map_reduce.cli.query_steps import CountOfPresent
 from map_reduce.errors import FunctionError
 from map_reduce.util.user_warnings import logged_warnings
 
@@ -101,11 +100,15 @@ def test_a_function_or_module_in_place_of_a_column_is_refused(text, name):
         evaluate(text)
 
 
-@pytest.mark.parametrize("count", [reducers.count, reducers.count_distinct])
-def test_counts_leave_out_missing_values_also_if_they_are_combined(count):
-    present = CountOfPresent(count, "")
-    parts = [present.combine("k", values) for values in (["", None], ["a", "NA", "b"])]
-    assert present("k", [*parts, "-", "c"]) == 3
+def test_a_stored_conversion_that_has_only_its_first_field_works():
+    stored = base64.b64decode(
+        "gASVmwAAAAAAAACMGm1hcF9yZWR1Y2UuY2xpLnF1ZXJ5X3N0ZXBzlIwKV2l0aE51bWJlcpSTlCmBlH2UjAdjb252"
+        "ZXJ0lIwIYnVpbHRpbnOUjAdnZXRhdHRylJOUjBptYXBfcmVkdWNlLmNsaS5leHByZXNzaW9uc5SMCE5vdGF0aW9u"
+        "lJOUTowBLJSMAJSHlIGUjAl0b19udW1iZXKUhpRSlHNiLg=="
+    )
+    with_number = pickle.loads(stored)
+    assert with_number(("k", "7,5")) == [("k", 7.5)]
+    assert with_number(("k", "NA")) == []
 
 
 @pytest.fixture
@@ -115,6 +118,7 @@ def _files(tmp_path, monkeypatch):
     Path("seats.jsonl").write_text('{"n": 1, "line": "A"}\n')
     Path("gaps.csv").write_text("k,n\na,\na,007\na,NA\na,5\na,5\n")
     Path("keys.csv").write_text("k,n\na,1\na,1.0\nb,\nb,NA\n")
+    Path("nulls.jsonl").write_text('{"n": null}\n{"n": "N/A"}\n' * 20)
     Path("prose.txt").write_text("a line of text\nline\n")
 
 
@@ -158,6 +162,16 @@ def _files(tmp_path, monkeypatch):
             'seats.csv --map \'fields("time", value="n")\' --reduce first --top 1',
             "am\t9\n",
             "--top: ",
+        ),
+        (
+            "nulls.jsonl --value n --reduce first,count --json",
+            '{"first": null, "count": 20}\n',
+            "20",
+        ),
+        (
+            "gaps.csv --map 'row[\"n\"]' --reduce 'max(values)' --combine 'max(values)'",
+            "7\n",
+            ": 2",
         ),
         ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not get the missing"),
     ],

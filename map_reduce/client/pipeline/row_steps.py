@@ -27,7 +27,7 @@ from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.rows import ValueSource
 from map_reduce.reducers.dicts import check_reducer
-from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer
+from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer, FigureWithNone
 
 _FIGURE = 'total=("amount", reducers.sum)'
 
@@ -179,4 +179,5 @@ def _check_figure(name: str, figure: Any, sources: list[ValueSource]) -> Figure:
     if source not in sources:
         sources.append(source)
     column = source if isinstance(source, str) else ""
-    return Figure(name, reducer, sources.index(source), source is not None, column)
+    skips_none = source is not None and not isinstance(figure, FigureWithNone)
+    return Figure(name, reducer, sources.index(source), skips_none, column)
