@@ -46,6 +46,8 @@ class FrameLike(Protocol):
     @property
     def columns(self) -> Any: ...
 
+    def __getitem__(self, key: Any, /) -> Any: ...  # Csv has columns too, but not this
+
 
 Paths: TypeAlias = str | os.PathLike[str] | Sequence[os.PathLike[str]]
 """Text files: ``map(line_number, line)``."""

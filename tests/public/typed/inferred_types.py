@@ -117,6 +117,9 @@ class Table:
     def __iter__(self) -> Iterator[str]:
         return iter(self.columns)
 
+    def __getitem__(self, name: str) -> list[int]:
+        return []
+
 
 def frames() -> None:
     assert_type(server.startup(Table(), cities, total), Counts)
