@@ -244,16 +244,15 @@ class Csv(Files[int, _Record]):
             "missing": _check_missing(missing, has_types=bool(types)),
             "columns": _check_columns(columns),
         }
-        for name, value in cells.items():
-            if value and header is False:
+        # Only what is given becomes an attribute, since these count for the cache's key of code
+        # that uses this object.
+        for name in filter(cells.get, cells):
+            if header is False:
                 raise ConfigError(
                     f"{name}= needs the names of the columns; in place of header=False, pass "
                     "them, as in header=['city', 'amount']"
                 )
-            if (
-                value
-            ):  # an attribute more would change the cache's key of code that uses this object
-                object.__setattr__(self, name, value)
+            object.__setattr__(self, name, cells[name])
 
     def _rows(self) -> dict[str, Any]:
         names = self.header if isinstance(self.header, tuple) else ()

@@ -118,6 +118,16 @@ def test_a_cell_that_does_not_fit_is_a_bad_record(server: ServerInterface, tmp_p
     assert rows_of(Csv(*sales.paths, types=TYPES, missing=["N/A"]))[3]["amount"] is None
 
 
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [("a,b\n1,x\n,\n,y\n", [1, None]), ('a\n1\n\n""\n3\n', [1, None, 3])],
+)
+def test_types_do_not_change_which_rows_are_empty(tmp_path: Path, text: str, values: Any) -> None:
+    path = write(tmp_path, text)
+    assert [row["a"] for row in rows_of(Csv(path, types={"a": int}))] == values
+    assert len(rows_of(Csv(path))) == len(values)
+
+
 def test_the_error_of_a_function_names_it(tmp_path: Path) -> None:
     sales = Csv(write(tmp_path), types={"zip": lambda text: 1 / 0})
     with pytest.raises(InputUnreadableError, match=r"line 2 .*'zip'.*test_typed_csv.*ZeroDivision"):
