@@ -34,6 +34,7 @@ _CAUSES_MAX = 3
 _GROUP_MEMBERS_MAX = 5
 _EXECUTION_FOLDER = os.path.join(os.path.dirname(__file__), "")
 _FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "fusion.py")
+_FOLDING_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "folding.py")
 _LIBRARY_PATHS = (
     PACKAGE_FOLDER,
     pickle.__file__,
@@ -64,7 +65,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
         files = [frame.f_code.co_filename for frame, _ in _walk_traceback(error.__traceback__)]
         user_files = [file for file in files if not file.startswith(_EXECUTION_FOLDER)]
         takes_a_value = kind is not MapError and len(user_files) == 1 and "list" in str(error)
-        is_step = kind is MapError and _FUSION_FILE in files  # its function has one argument
+        is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files  # other arguments
         if files and not is_step and (files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value):
             yield f"  {_SIGNATURE_HINTS[kind]}"
 

@@ -148,6 +148,7 @@ def test_columns_and_streams_as_results(read):
 
     assert run(lambda frame: frame.groupby("k")["v"].sum(), "pandas") == [{"k": "a", "v": 1}]
     assert run(lambda frame: frame["v"], "pandas") == run(lambda t: t["v"], "arrow") == [1]
+    assert run(lambda frame: frame[["v"]].sum(), "pandas") == [{"index": "v", "value": 1}]
     assert run(lambda rows: rows.to_reader(), "arrow") == [{"k": "a", "v": 1}]
     with pytest.raises(TypeError, match="not lazy"):
         run(lambda frame: frame.lazy(), "polars")

@@ -91,6 +91,16 @@ def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
     assert calls.count("map") == 8
 
 
+def test_persisted_lines_become_rows_that_are_kept_too(read, tmp_path):
+    (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\n")
+    kept = read(path).persist()
+    assert kept.count_by("city").collect() == [("Rome", 2)]
+    path.write_text("city,n\nOslo,3\n")
+    assert kept.select("n").collect() == [{"n": "1"}, {"n": "2"}]
+    kept.release()
+    assert kept.select("n").collect() == [{"n": "3"}]
+
+
 def test_persist_runs_again_after_a_failure(read, tmp_path):
     kept = read([1]).map(lambda _: (tmp_path / "late").read_text()).persist()
     with pytest.raises(FileNotFoundError):

@@ -33,8 +33,9 @@ def test_reduce_without_items(read):
 
 
 def test_a_failure_of_reduce_names_it(read):
-    with pytest.raises(TypeError, match=r"reduce\(add\) at test_reduce_and_show"):
+    with pytest.raises(TypeError, match=r"reduce\(add\) at test_reduce_and_show") as caught:
         read([1, "a"]).reduce(operator.add)
+    assert "lambda key, values" not in str(caught.value)
 
 
 def test_a_failure_of_reduce_is_not_skipped(read):

@@ -148,7 +148,7 @@ class Actions(Generic[T_co]):
         return count
 
     def reduce(self, function: Callable[[T_co, T_co], U], initial: U = _NO_VALUE) -> U:
-        """Fold the items in their order into one value, as :func:`functools.reduce` does.
+        """Fold the items in their order into one value, with an associative function.
 
         >>> server.read(["a", "b", "c"]).reduce(lambda left, right: left + right, initial=">")
         '>abc'
@@ -156,6 +156,7 @@ class Actions(Generic[T_co]):
         Args:
             function: makes one value of two. Each task folds its own items, and then their results
                 are folded. So it must be associative, and accept its own results on both sides.
+                ``lambda total, n: total + n * n`` gives a wrong sum: ``map`` to the squares first.
             initial: comes before the first item, and is the result if there are no items.
 
         Raises:

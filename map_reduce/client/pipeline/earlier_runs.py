@@ -41,6 +41,9 @@ class StepItems:
         assert isinstance(stored, RingInput)
         return sum(map(get_split_bytes, stored.splits))
 
+    def column_names(self) -> tuple[Any, ...]:
+        return ()
+
     def describe(self, *_: object) -> AnyInput:
         if isinstance(self._items, list):
             return ItemInput(self._items, keyed=False, length=len(self._items))
@@ -50,9 +53,14 @@ class StepItems:
 
 
 class Persisted:
-    """The job that has the items of a ``persist``. It is released when no pipeline can use it."""
+    """The job that has the items of a ``persist``. It is released when no pipeline can use it.
+
+    Attributes:
+        of_rows: the same ``persist`` of rows in place of lines, once a step has named a column.
+    """
 
     def __init__(self) -> None:
+        self.of_rows: steps.PersistStep | None = None
         self._lock = threading.Lock()
         self._handles: list[PipelineHandle[Any]] = []  # one, or none
         weakref.finalize(self, release_in_a_thread, self._handles).atexit = False
@@ -76,6 +84,8 @@ class Persisted:
             return self._handles[0]
 
     def release(self) -> None:
+        if self.of_rows is not None:
+            self.of_rows.persisted.release()
         with self._lock:
             if self._handles:
                 self._handles.pop().release()

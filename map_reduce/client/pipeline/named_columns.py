@@ -42,6 +42,11 @@ def as_rows(step: steps.Step, key: Any, open_source: OpenSource, depth: int = 0)
             for source in cast("tuple[PipelineSource, ...]", step.sources)
         )
         return step if sources == step.sources else replace(step, sources=sources)
+    if isinstance(step, steps.PersistStep):
+        kept, [lines] = step.persisted, step.inputs
+        if not kept.of_rows and (rows := as_rows(lines, key, open_source, depth + 1)) is not lines:
+            kept.of_rows = replace(step, inputs=(rows,), persisted=type(kept)())
+        return kept.of_rows or step
     is_sample = isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.SampleItems)
     if not (
         is_sample or isinstance(step, steps.ConcatStep | steps.RebalanceStep | steps.LimitStep)

@@ -219,7 +219,7 @@ class StoreDestination:
             raise  # the bucket does not exist
         if any(info["name"] == self._path and info["type"] == "file" for info in entries):
             raise is_file_error(self)
-        sizes = {}
+        sizes: dict[str, int] = {}
         for info in entries:
             name = info["name"].removeprefix(f"{self._path}/").rstrip("/")
             if name == folder:  # an object can mark the folder itself
