@@ -19,6 +19,7 @@ from map_reduce.execution.pipeline.side_inputs import read_sample
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.ranges import sorted_keys
+from map_reduce.util.descending import as_given
 from map_reduce.util.ordering import IncomparableError, less
 
 
@@ -38,7 +39,7 @@ class PositionedKey:
         return PositionedKey, (self.key, self.position)
 
     def __repr__(self) -> str:
-        return repr(self.key)
+        return repr(as_given(self.key))
 
     def __hash__(self) -> int:
         return self.position
