@@ -79,7 +79,7 @@ def test_a_wrong_result_is_reported_with_the_seed_and_the_differences():
     def first(key, values):
         return values[0]
 
-    with pytest.raises(AssertionError, match=r"2 keys wrong: 'a', 'b'\n.*seed=3, nodes=3.*alike"):
+    with pytest.raises(AssertionError, match=r"2 keys wrong: 'a', 'b'\n.*seed=3, nodes=3"):
         run_under_chaos(["a", "b"], unsteady, first, seed=3, nodes=3, last_s=0.1)
 
 

@@ -21,13 +21,13 @@ def server():
 @pytest.mark.timeout(1200)
 def test_a_million_keys_in_a_worker_that_has_room_for_a_quarter_of_them(server):
     def many(number, first):
-        for key in range(first, first + 100_000):
+        for key in range(first, first + 1_000_000):
             yield f"key {key:07}", (key, "value")
 
     def one(key, values):
         return len(values), sum(number for number, _ in values)
 
-    job = server.startup([first * 50_000 for first in range(20)], many, one, options=TIGHT)
+    job = server.startup([0, 50_000], many, one, options=TIGHT)
     seen = bytearray(1_050_000)
     for key, result in job.stream():
         number = int(key[4:])
