@@ -9,6 +9,7 @@ from datetime import date
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -151,6 +152,43 @@ def test_append_widens_the_types_of_earlier_files(server, tmp_path):
         server.read([{"k": "1", "price": "x"}]).save(out, mode="append", partition_by="k")
     assert server.read(Parquet(out)).collect() == rows
     assert parquet.read_table(out)["price"].to_pylist() == [row["price"] for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "new", "reason"),
+    [
+        (0.1, {"x": [0.2]}, Decimal("1.5"), "'x' has the type double in its files, but decimal"),
+        (1, {"x": [2], "note": ["kept"]}, 1.5, "only some of its files have the column 'note'"),
+        (1, None, 1.5, "one of its files is damaged"),
+    ],
+)
+def test_append_does_not_harm_earlier_files(server, tmp_path, first, second, new, reason):
+    out = tmp_path / "out.parquet"
+    server.read([{"x": first}]).save(out)
+    (out / "part-00001.parquet").write_text("no Parquet")
+    if second:
+        parquet.write_table(
+            pytest.importorskip("pyarrow").table(second), out / "part-00001.parquet"
+        )
+    before = {path: path.read_bytes() for path in out.iterdir()}
+    with pytest.raises(OutputError, match=reason):
+        server.read([{"x": new}]).save(out, mode="append")
+    assert {path: path.read_bytes() for path in out.iterdir()} == before
+
+
+def test_overwrite_keeps_the_earlier_files_until_the_disk_has_the_new_ones(
+    server, tmp_path, monkeypatch
+):
+    def fail(descriptor):
+        raise OSError(5, "Input/output error")
+
+    [path] = server.read(["old"]).save(tmp_path / "out.txt")
+    before = path.read_bytes()
+    monkeypatch.setattr("map_reduce.client.results.folder.os", SimpleNamespace(**vars(os)))
+    monkeypatch.setattr("map_reduce.client.results.folder.os.fsync", fail)
+    with pytest.raises(OutputError, match="Input/output error"):
+        server.read(["new"]).save(path.parent, mode="overwrite")
+    assert [file.read_bytes() for file in path.parent.iterdir()] == [before]
 
 
 def test_partitions_of_parquet_are_read_back(server, tmp_path):

@@ -77,7 +77,12 @@ class ArrangingDestination:
             combining.join_files(paths, joined, self._format, has_header=self._has_header)
             return [("", joined)], ()
         if self._options.mode == "append" and self._place.earlier:
-            return self._append()
+            try:
+                return self._append()
+            except OutputError as error:
+                raise self._append_error(str(error)) from error
+            except (ValueError, EOFError) as error:  # of pyarrow, or of a compressed stream
+                raise self._append_error(f"one of its files is damaged ({error})") from error
         return self._files, self._place.earlier
 
     def _append(self) -> tuple[WaitingFiles, Sequence[str]]:
@@ -91,15 +96,12 @@ class ArrangingDestination:
         else:  # runs without results have no columns that count
             return files, place.earlier
         if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
-            raise self._append_error(f"its files have partition_by={old}, not {new}")
-        paths = [path for _, path in files]
-        try:
-            if look_up_format(format).kind == "csv":
-                combining.fit_csv(paths, model, format, has_header=self._has_header)
-            elif look_up_format(format).kind == "parquet":
-                return self._append_parquet(files, model)
-        except OutputError as error:
-            raise self._append_error(str(error)) from error
+            raise OutputError(f"its files have partition_by={old}, not {new}")
+        if look_up_format(format).kind == "parquet":
+            return self._append_parquet(files, model)
+        if look_up_format(format).kind == "csv":
+            paths = [path for _, path in files]
+            combining.fit_csv(paths, model, format, has_header=self._has_header)
         return files, ()
 
     def _append_parquet(

@@ -93,19 +93,27 @@ def common_schema(path: Path, model: Path) -> tuple[Any, bool]:
     fields = []
     for field in old:
         other = new.field(field.name)
+        mismatch = OutputError(
+            f"the column {field.name!r} has the type {field.type} in its files, but "
+            f"{other.type} in the results"
+        )
+        types = field.type, other.type
+        if any(map(pa.types.is_floating, types)) and any(map(pa.types.is_decimal, types)):
+            raise mismatch  # their common type has more digits than other programs can read
         try:
             fields += parquet_files.unify_schemas({pa.schema([field]), pa.schema([other])})
         except OutputError as error:
-            raise OutputError(
-                f"the column {field.name!r} has the type {field.type} in its files, but "
-                f"{other.type} in the results"
-            ) from error
+            raise mismatch from error
     return pa.schema(fields), pa.schema(fields) != old
 
 
 def fit_parquet(paths: Sequence[Path], schema: Any) -> None:
-    """Give the files these columns. Raises OutputError if a value would change."""
+    """Give the files these columns. Raises OutputError if a value would change or be lost."""
+    from pyarrow import parquet
+
     for path in paths:
+        if lost := [name for name in parquet.read_schema(path).names if name not in schema.names]:
+            raise OutputError(f"only some of its files have the column {lost[0]!r}")
         parquet_files.cast_file(path, schema)
 
 

@@ -106,6 +106,9 @@ class FolderDestination:
         with self._translating_errors():
             self._note_leftovers(self._names)
             for name in self._names:
+                if replaced:  # after a power cut, these may be the only copies
+                    with open(self._unfinished(name), "rb") as file:
+                        os.fsync(file.fileno())
                 self._unfinished(name).rename(self._path / name)
             self._note_leftovers(replaced)
             if not replaced:
