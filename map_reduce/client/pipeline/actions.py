@@ -30,6 +30,7 @@ from map_reduce.client.pipeline.planner import (
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.keys import as_written
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
 from map_reduce.util import text_traps
@@ -147,7 +148,7 @@ class Actions(Generic[T_co]):
         return count
 
     def reduce(self, function: Callable[[T_co, T_co], U], initial: U = _NO_VALUE) -> U:
-        """Fold the items in their order into one value, as :func:`functools.reduce` does.
+        """Fold the items in their order into one value, with an associative function.
 
         >>> server.read(["a", "b", "c"]).reduce(lambda left, right: left + right, initial=">")
         '>abc'
@@ -155,6 +156,7 @@ class Actions(Generic[T_co]):
         Args:
             function: makes one value of two. Each task folds its own items, and then their results
                 are folded. So it must be associative, and accept its own results on both sides.
+                ``lambda total, n: total + n * n`` gives a wrong sum: ``map`` to the squares first.
             initial: comes before the first item, and is the result if there are no items.
 
         Raises:
@@ -375,7 +377,7 @@ class Actions(Generic[T_co]):
             handle = self._runner.start(planned, self._options)
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
-            text_traps.check_best(best, key, where)  # each task can have had too few
+            text_traps.check_best(best, as_written(key), where)  # each task can have had too few
         try:
             for pair in pairs:
                 best.append(pair)
