@@ -43,7 +43,7 @@ UNPACKING_VERSION = 2
 """Raise it when the same archive or workbook would give other records or warnings."""
 
 
-class _Part(NamedTuple):
+class _FilePart(NamedTuple):
     """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none."""
 
     text: FileText
@@ -56,7 +56,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
 
     Raises as :func:`~map_reduce.client.inputs.files.cutting.plan_file_splits`.
     """
-    parts: list[_Part] = []
+    parts: list[_FilePart] = []
     stamps: dict[str, FileStamp] = {}
     unread = list(files.unread)
     total_bytes = 0
@@ -88,9 +88,9 @@ def describe_block(block: TextBlock) -> SplitContent:
     return SplitContent(digest, place_of(block.path, block.start), (block.path,))
 
 
-def _describe_parts(scan: FileScan) -> Iterator[_Part]:
+def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
     if not scan.digests:
-        yield from (_Part(text, b"", None) for text in scan.parts)
+        yield from (_FilePart(text, b"", None) for text in scan.parts)
         return
     for text, data in zip(scan.parts, scan.digests, strict=True):
         kind = get_record_kind(text.format)
@@ -116,12 +116,12 @@ def _describe_parts(scan: FileScan) -> Iterator[_Part]:
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
             stamp = ContentStamp(text.path, start, end, data, scan.changed_ns, scan.stamp.inode)
-        yield _Part(text, digest, stamp)
+        yield _FilePart(text, digest, stamp)
 
 
-def _group_tiny_files(parts: Iterable[_Part]) -> Iterator[list[_Part]]:
+def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
     """Yield the parts of each split, in order."""
-    group: list[_Part] = []
+    group: list[_FilePart] = []
     tiny_files = 0
     for part in parts:
         text = part.text
@@ -139,18 +139,18 @@ def _group_tiny_files(parts: Iterable[_Part]) -> Iterator[list[_Part]]:
         yield group
 
 
-def _are_alike(first: _Part, second: _Part) -> bool:
+def _are_alike(first: _FilePart, second: _FilePart) -> bool:
     return first.text.storage == second.text.storage and bool(first.digest) == bool(second.digest)
 
 
-def _is_complete(group: Sequence[_Part]) -> bool:
+def _is_complete(group: Sequence[_FilePart]) -> bool:
     """Whether a split ends with this file. Copies of one file do not each end a split."""
     if len(group) < 2 or group[-1].digest == group[-2].digest:
         return len(group) == GROUP_FILES_MAX
     return group[-1].digest[0] % GROUP_FILES_USUAL == 0 or len(group) == GROUP_FILES_MAX
 
 
-def _describe_group(group: Sequence[_Part]) -> SplitContent | None:
+def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
     if not group[0].digest:
         return None
     return SplitContent(
