@@ -133,7 +133,7 @@ def less(one: Any, other: Any) -> bool:
                 if otherwise:
                     return otherwise < 0
     except IncomparableError as error:
-        from map_reduce.util.descending import as_given  # late: it needs this module
+        from map_reduce.util.mirror_images import as_given  # late: only this error needs it
 
         parts = as_given(error.parts[0]), as_given(error.parts[1])
         raise IncomparableError((as_given(one), as_given(other)), parts) from error

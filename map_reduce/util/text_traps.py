@@ -120,7 +120,7 @@ def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
 def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
     """Return a warning if the values of a key, or a column of them, are numerals whose order as
     text differs from that of their numbers."""
-    from map_reduce.util.descending import as_given  # late: only sorts need it
+    from map_reduce.util.mirror_images import as_given  # late: only sorts need it
 
     if key is str or key is repr:
         return ()

@@ -23,7 +23,8 @@ from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
 from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.reducers.figures import NO_ROW, ROWS_PER_PART_MAX, Figure, FiguresReducer
 from map_reduce.reducers.ready_made import SeveralValues
-from map_reduce.util.descending import as_given, descending
+from map_reduce.util.descending import descending
+from map_reduce.util.mirror_images import as_given
 from map_reduce.util.ordering import less
 
 SALES = [
