@@ -34,14 +34,14 @@ class SourceFacts(Protocol):
         """Return the names in its header or schema; () if they are unknown."""
 
 
-class _Part(msgspec.Struct, frozen=True, eq=False, kw_only=True):
+class _Numbered(msgspec.Struct, frozen=True, eq=False, kw_only=True):
     """``is_part``: whether it continues the step before it, whose number it then shares. The user
     has written one call for both."""
 
     is_part: bool = False
 
 
-class Step(_Part, frozen=True, eq=False):
+class Step(_Numbered, frozen=True, eq=False):
     """A step. ``name`` is such as "filter(is_paid)", and ``place`` such as "job.py:12"."""
 
     name: str

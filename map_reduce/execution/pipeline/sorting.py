@@ -19,7 +19,7 @@ from map_reduce.execution.pipeline.side_inputs import read_sample
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.ranges import sorted_keys
-from map_reduce.util.descending import as_given
+from map_reduce.util.mirror_images import as_given
 from map_reduce.util.ordering import IncomparableError, less
 
 
