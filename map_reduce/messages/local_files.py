@@ -26,6 +26,14 @@ class LocalEntry(NamedTuple):
         return io.BytesIO(self.data) if self.path is None else open(self.path, "rb")
 
 
+class LocalGap(NamedTuple):
+    """A block that belongs into a file at this offset, and that the remote workers have."""
+
+    path: Path
+    offset: int
+    name: str
+
+
 class LocalInput(NamedTuple):
     """The local files with an attempt's fetched input.
 
@@ -35,7 +43,8 @@ class LocalInput(NamedTuple):
     of those in the attempt's order. ``entries``: one for each entry of the cache that the order
     lists; None if it could not be fetched, or belongs to another attempt. ``journals``: the
     outcomes of calls that earlier attempts have made for its split. ``cached_calls``: a folder with
-    those that the cache has for its function.
+    those that the cache has for its function. ``gaps``: the blocks that are left out of the split
+    and the side inputs, in order.
     """
 
     functions: Path | None = None
@@ -46,6 +55,7 @@ class LocalInput(NamedTuple):
     entries: tuple[LocalEntry | None, ...] = ()
     journals: tuple[Path, ...] = ()
     cached_calls: Path | None = None
+    gaps: tuple[LocalGap, ...] = ()
 
 
 BAD_RECORDS_FILE = "bad-records"

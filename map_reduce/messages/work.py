@@ -300,6 +300,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     be named. ``epoch`` is the master's; a node refuses lower ones than it has seen. ``skipping``:
     set if bad records can be left out. ``rules``: the job's, always with a ``timeout_s``.
     ``stage_label``: the number under which people see the attempt's stage; 0 if there is none.
+    ``is_intermediate``: only later stages read the output of its stage.
     """
 
     attempt: AttemptId
@@ -312,6 +313,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     skipping: Skipping | None = None
     side_inputs: tuple[SideInput, ...] = ()
     stage_label: Count = 0
+    is_intermediate: bool = False
 
     @property
     def shown_attempt(self) -> AttemptId:

@@ -342,7 +342,7 @@ def _build_executor(
             base.clock.now_s,
             cache=cache.store,
             journals=cache.journals,
-            shuffles=local.remote_workers is None,
+            is_remote=None if local.remote_workers is None else local.remote_workers.has,
         ),
         pool=local.pool,
         clock=base.clock,

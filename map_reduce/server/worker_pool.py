@@ -43,11 +43,13 @@ class RemoteWorkers(NamedTuple):
     """Describes workers on another cluster: their number, and whether they see the same files as a
     client. Map outputs stay with them, and reduce tasks find them there. ``follow`` takes a
     function that is told, now and after each change, how many attempts they should get at a time.
+    ``has`` tells by its name whether a part of a stage's output has stayed with them.
     """
 
     slots: Callable[[], int]
     sees: Callable[[Sequence[FileStamp]], bool]
     follow: Callable[[Callable[[int], None]], None]
+    has: Callable[[str], bool] = lambda name: False
 
 
 class NodeWorkers(NamedTuple):

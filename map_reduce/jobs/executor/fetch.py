@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -25,6 +25,7 @@ from map_reduce.jobs.executor.shuffle import SOURCES, LostSource, ShuffleClient
 from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.messages import (
     AttemptId,
+    BlockRef,
     CheckWork,
     Failed,
     Failure,
@@ -33,12 +34,19 @@ from map_reduce.messages import (
     SampleWork,
     SideInput,
     StartAttempt,
+    WholeWork,
     get_split_block,
     get_split_pieces,
     names,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalEntry, LocalInput, LocalSource
+from map_reduce.messages.local_files import (
+    SMALL_BYTES_MAX,
+    LocalEntry,
+    LocalGap,
+    LocalInput,
+    LocalSource,
+)
 from map_reduce.transport.peers import Peers
 from map_reduce.util.scratch import remove
 
@@ -84,7 +92,8 @@ class NodeInputFetcher:
         now_s: monotonic seconds.
         cache: for jobs that use one.
         journals: returns those of calls, for jobs that have any.
-        shuffles: whether to fetch map outputs too; otherwise the workers have them.
+        is_remote: if the workers are those of an engine: whether they have the block with a name.
+            Such blocks are not fetched, and neither are map outputs.
     """
 
     def __init__(
@@ -99,11 +108,11 @@ class NodeInputFetcher:
         *,
         cache: CacheStore | None = None,
         journals: Callable[[], CallJournals] | None = None,
-        shuffles: bool = True,
+        is_remote: Callable[[str], bool] | None = None,
     ) -> None:
         self._cache = cache
         self._journals = journals
-        self._shuffles = shuffles
+        self._is_remote = is_remote
         self._blocks = blocks
         self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
         self._scratch = scratch
@@ -181,7 +190,38 @@ class NodeInputFetcher:
         side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
         entries = tuple(self._fetch_entries(order))
         local = self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        if self._is_remote is not None:
+            local = local._replace(gaps=tuple(self._find_gaps(order, local)))
         return self._with_journals(order, local)
+
+    def _find_gaps(self, order: StartAttempt, local: LocalInput) -> Iterator[LocalGap]:
+        """Yield the blocks that :meth:`_join` has left out of an attempt's files."""
+        files = dict(zip(local.side_inputs, map(self._list_pieces, order.side_inputs), strict=True))
+        if isinstance(order.work, MapWork | WholeWork) and local.split is not None:
+            block = get_split_block(order.work.split)
+            files[local.split] = get_split_pieces(order.work.split) if block is None else [block]
+        for path, pieces in files.items():
+            offset = 0
+            for piece in pieces:
+                if isinstance(piece, bytes):
+                    offset += len(piece)
+                elif self._is_needed(piece):
+                    offset += piece.size_bytes
+                else:
+                    yield LocalGap(path, offset, piece.name)
+
+    def _is_needed(self, block: BlockRef) -> bool:
+        return self._is_remote is None or not self._is_remote(block.name)
+
+    def _join(self, pieces: Iterable[bytes | BlockRef], path: Path) -> Path:
+        """Write bytes and blocks to a file, except the blocks that remote workers have."""
+        with open(path, "wb") as file:
+            for piece in pieces:
+                if isinstance(piece, bytes):
+                    file.write(piece)
+                elif self._is_needed(piece):
+                    file.write(self._blocks.get(piece))
+        return path
 
     def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
         """Add the outcomes of calls that earlier attempts and earlier runs have made."""
@@ -219,12 +259,12 @@ class NodeInputFetcher:
         path = self._side_input_path(order.attempt.job_id, side.stage, side.is_sample)
         if path.exists():
             return path
-        end = StageEnd.decode(self._blocks.get(side.end))
-        unfinished = self._make_folder(order) / "side"
-        with open(unfinished, "wb") as file:
-            for part in end.samples if side.is_sample else end.parts:
-                file.write(part.inline if part.ref is None else self._blocks.get(part.ref))
+        unfinished = self._join(self._list_pieces(side), self._make_folder(order) / "side")
         return unfinished.replace(path)  # simultaneous fetches write equal files
+
+    def _list_pieces(self, side: SideInput) -> Sequence[bytes | BlockRef]:
+        end = StageEnd.decode(self._blocks.get(side.end))
+        return [part.ref or part.inline for part in (end.samples if side.is_sample else end.parts)]
 
     def _side_input_path(self, job_id: str, stage: int, is_sample: bool) -> Path:
         return self._job_folder(job_id) / f"{'sample' if is_sample else 'output'}-of-{stage}"
@@ -233,7 +273,7 @@ class NodeInputFetcher:
         functions = self._fetch_functions(order)
         work = order.work
         if isinstance(work, ReduceWork):
-            if not self._shuffles:
+            if self._is_remote is not None:
                 return LocalInput(functions)
             sources = self._shuffle.fetch(order, work, lambda: self._make_folder(order))
             return LocalInput(functions, None, sources)
@@ -242,15 +282,13 @@ class NodeInputFetcher:
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
         if pieces := get_split_pieces(work.split):
-            path = self._make_folder(order) / "split"
-            with open(path, "wb") as file:
-                for piece in pieces:
-                    file.write(piece if isinstance(piece, bytes) else self._blocks.get(piece))
-            return LocalInput(functions, path)
+            return LocalInput(functions, self._join(pieces, self._make_folder(order) / "split"))
         block = get_split_block(work.split)
         if block is not None:
-            folder = self._make_folder(order)
-            return LocalInput(functions, self._blocks.fetch(block, folder / "split"))
+            path = self._make_folder(order) / "split"
+            if self._is_needed(block):
+                return LocalInput(functions, self._blocks.fetch(block, path))
+            return LocalInput(functions, self._join((), path))
         return LocalInput(functions)
 
     def _fetch_functions(self, order: StartAttempt) -> Path | None:

@@ -73,6 +73,7 @@ class Orders:
             skipping=effect.skipping,
             side_inputs=stage.side_inputs,
             stage_label=stage.label,
+            is_intermediate=stage.is_intermediate,
         )
         answered = partial(self._on_start_answer, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, answered)

@@ -125,6 +125,7 @@ class StageSequence:
             earlier,
             calls=stage.calls,
             label=self._label,
+            is_intermediate=not self.is_last,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks

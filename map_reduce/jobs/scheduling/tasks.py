@@ -52,6 +52,7 @@ class StageTasks(NamedTuple):
         earlier: the tally of all earlier stages.
         calls: the limits of its calls, if it has any.
         label: the number under which people see it; 0 if there is none.
+        is_intermediate: whether only later stages read its output.
     """
 
     number: int = 0
@@ -62,6 +63,7 @@ class StageTasks(NamedTuple):
     earlier: Tally = Tally()
     calls: CallLimits | None = None
     label: int = 0
+    is_intermediate: bool = False
 
 
 NO_STAGE = StageTasks()
