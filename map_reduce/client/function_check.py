@@ -2,7 +2,7 @@
 
 Most first jobs fail when their functions are unpickled. So a node unpickles them once, before
 anything big is stored. For a job that sorts, it also maps a sample of the input, and returns the
-bounds between the ranges of its keys.
+bounds between the ranges of its keys. Nodes also count the lines of large files in checks.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import itertools
 import logging
 import threading
 import time
+from collections.abc import Sequence
 from functools import partial
 
 from map_reduce.client.failures import to_exception
@@ -27,9 +28,11 @@ from map_reduce.messages import (
     HOLD_S_MAX,
     CheckFunctions,
     CheckVerdict,
+    CountWork,
     Done,
     Functions,
     GetCheck,
+    LineCount,
     Sampled,
     SampleWork,
     Split,
@@ -53,6 +56,10 @@ CHECK_RETRY_S = 0.02
 
 
 WORKERS_DIED_MAX = 2
+
+
+ENGINE_COUNTS_MAX = 64
+"""How many workers of an engine count lines at a time."""
 
 
 class FunctionCheck:
@@ -118,7 +125,7 @@ class FunctionCheck:
         while time.monotonic() < deadline_s:
             for member in self._choose_nodes(position):
                 try:
-                    return self._run_on(member, sample, deadline_s)
+                    return self._await_success(member, self._start(member, sample), deadline_s).sampled
                 except WorkerDiedError:
                     workers_died += 1
                     if workers_died == WORKERS_DIED_MAX:
@@ -132,25 +139,40 @@ class FunctionCheck:
         )
         return None
 
+    def list_lanes(self, readers: Sequence[Member]) -> list[Member]:
+        """Return a node for each count of lines that can run at a time."""
+        if self._options.gpus_per_worker:  # see run
+            return []
+        each = min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
+        return [member for member in readers if member not in self._avoided] * each
+
+    def start_count(self, member: Member, work: CountWork) -> str:
+        """Have a node count lines, and return the id of this check. Raises ClusterError."""
+        return self._start(member, None, work)
+
+    def await_count(self, member: Member, check_id: str, wait_s: float) -> tuple[LineCount, ...]:
+        """Return the counts. Raises ClusterError, or the error that the node has met."""
+        return self._await_success(member, check_id, time.monotonic() + wait_s).counted
+
     def _choose_nodes(self, position: Identifier) -> list[Member]:
         near = self._session.with_retries(partial(self._session.locate, position))
         return [member for member in near if member not in self._avoided] or [
             member for member in self._session.last_members if member not in self._avoided
         ]
 
-    def _run_on(
-        self, member: Member, sample: SampleWork | None, deadline_s: float
-    ) -> Sampled | None:
+    def _start(self, member: Member, sample: SampleWork | None, count: CountWork | None = None) -> str:
         check_id = names.check(self._job_id, next(self._numbers))
-        message = CheckFunctions(
-            check_id, self._functions, sample, self._options.workers_per_node or 0
-        )
+        workers_max = self._options.workers_per_node or 0
+        message = CheckFunctions(check_id, self._functions, sample, workers_max, count)
         self._session.peers.request(member.address, message, Done)
+        return check_id
+
+    def _await_success(self, member: Member, check_id: str, deadline_s: float) -> CheckVerdict:
         with self._session.hearing(check_id) as waiter:
             verdict = self._await_verdict(member, check_id, waiter, deadline_s)
         if verdict.failure is not None:
             raise to_exception(verdict.failure)
-        return verdict.sampled
+        return verdict
 
     def _await_verdict(
         self, member: Member, check_id: str, waiter: ChangeWaiter, deadline_s: float
@@ -163,4 +185,4 @@ class FunctionCheck:
                 return verdict
             waiter.pause(pause_s, max(0.0, deadline_s - time.monotonic()))
             pause_s = min(2 * pause_s, CHECK_POLL_S_MAX)
-        raise NoNodeError(f"node {member} did not unpickle the functions in time")
+        raise NoNodeError(f"node {member} did not finish the check in time")

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.text.line_endings import LineEnds
 from map_reduce.readers.text.lines import Lines, PieceAt
 
 NumberedRecords = tuple[Sequence[int], list[Any], int]
@@ -100,19 +99,20 @@ class RecordKind:
         """How much the numbers of records grow over some bytes of :meth:`whole`."""
         return lines.ends.count(data)
 
-    def sign(self, format: TextFormat) -> LineEnds | None:
-        """Return the finder of the character, such as a quote, that lets a record continue over
-        line ends. Without one before a cut, :meth:`skip` needs none of that text."""
-        return None
+    def sign(self, format: TextFormat) -> bytes:
+        """Return the character, such as a quote, that opens and closes fields with line ends in
+        them; b"" if there is none."""
+        return b""
 
-    def skip(
-        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
-    ) -> tuple[int, int]:
+    def ends_open(self, blocks: Iterable[bytes], format: TextFormat) -> tuple[bool, bool]:
+        """Return ``LineCount.ends_open`` for a text, given as :func:`lines_backwards` yields it."""
+        return False, True
+
+    def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
         """Return the number of bytes and lines from a cut up to the next record.
 
         Args:
             lines: the lines after the cut.
-            before: the lines between an earlier record's beginning and the cut, as
-                :func:`lines_backwards` yields them; none if :meth:`sign` is not in them.
+            is_open: whether the cut is inside a field that :meth:`sign` has opened.
         """
         return 0, 0

@@ -1,7 +1,7 @@
 """Checks for a client that a job's functions can be loaded in a worker.
 
 A check runs like an attempt, but it has no master: the client asks for the verdict. It can also
-map a sample of the input.
+map a sample of the input, or count its lines.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from map_reduce.messages import (
     CheckFunctions,
     CheckVerdict,
     CheckWork,
+    Counted,
     Done,
     Failed,
     InlineItems,
@@ -116,7 +117,7 @@ class FunctionChecker:
             epoch=0,
             master=self._me.member.address,
             functions=message.functions,
-            work=CheckWork() if sample is None else sample,
+            work=sample or message.count or CheckWork(),
             rules=TaskRules(timeout_s=CHECK_TIMEOUT_S, workers_per_node=message.workers_per_node),
             careful=False,
         )
@@ -141,8 +142,10 @@ class FunctionChecker:
         def ended(outcome: Outcome, output: OutputData) -> None:
             failure = outcome.failure if isinstance(outcome, Failed) else None
             sampled = outcome if isinstance(outcome, Sampled) else None
+            counted = outcome.parts if isinstance(outcome, Counted) else ()
+            verdict = CheckVerdict(True, failure, sampled, counted)
             with self._lock:
-                self._checks[order.attempt.job_id].verdict = CheckVerdict(True, failure, sampled)
+                self._checks[order.attempt.job_id].verdict = verdict
             self._on_verdict(order.attempt.job_id)
             self._fetcher.forget_job(order.attempt.job_id)
 

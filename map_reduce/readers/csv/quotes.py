@@ -47,19 +47,27 @@ class QuotedFields:
             blocks: the text in blocks of whole lines, the last one first.
             was_open: whether a field is open at the beginning of the text.
         """
-        texts = (decode_leniently(data, self._format) for data in blocks if self._quote in data)
-        return self.is_open_after_text(texts, was_open)
+        return self.ends_open(blocks)[was_open]
 
     def is_open_after_text(self, blocks: Iterable[str], was_open: bool = False) -> bool:
         """Do the same as :meth:`is_open_after` for decoded text."""
+        return self._text_ends_open(blocks)[was_open]
+
+    def ends_open(self, blocks: Iterable[bytes]) -> tuple[bool, bool]:
+        """Return :meth:`is_open_after` for a text that begins outside a field, and inside one."""
+        texts = (decode_leniently(data, self._format) for data in blocks if self._quote in data)
+        return self._text_ends_open(texts)
+
+    def _text_ends_open(self, blocks: Iterable[str]) -> tuple[bool, bool]:
         switches = 0
         for text in blocks:
             # Of each odd run this leaves the first quote, and of each even run none.
             backwards = text[::-1].replace('""', "\0")
             if inner := self._find_inner_quote(backwards):
-                return (switches + backwards.count('"', 0, inner.start())) % 2 == 1
+                is_open = (switches + backwards.count('"', 0, inner.start())) % 2 == 1
+                return is_open, is_open
             switches += backwards.count('"')
-        return (switches + was_open) % 2 == 1
+        return switches % 2 == 1, switches % 2 == 0
 
     def last_row_end(self, data: bytes, was_open: bool) -> tuple[int, bool]:
         """Return the end of the last complete row in ``data``, or 0 if there is none, and whether

@@ -42,7 +42,7 @@ from map_reduce.readers.csv.quotes import (
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
 from map_reduce.readers.text.encoding import DETECTION_BYTES
-from map_reduce.readers.text.line_endings import LineEnds, quote_finder
+from map_reduce.readers.text.line_endings import quote_finder
 from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.user_warnings import warn
@@ -104,15 +104,15 @@ class CsvRows(RecordKind):
     ) -> Iterator[NumberedRecords]:
         return CsvReader(lines).read(pieces, first_line)
 
-    def sign(self, format: TextFormat) -> LineEnds | None:
-        return quote_finder(format) if self.rows.quoted else None
+    def sign(self, format: TextFormat) -> bytes:
+        return quote_finder(format).mark if self.rows.quoted else b""
 
-    def skip(
-        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
-    ) -> tuple[int, int]:
+    def ends_open(self, blocks: Iterable[bytes], format: TextFormat) -> tuple[bool, bool]:
+        return QuotedFields(format).ends_open(blocks)
+
+    def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
         """Skip to the end of the row if the cut is inside one of its quoted fields."""
-        fields = QuotedFields(format)
-        is_open, size_bytes, skipped = fields.is_open_after(before), 0, 0
+        fields, size_bytes, skipped = QuotedFields(format), 0, 0
         while is_open and (line := next(lines, None)):
             is_open = fields.is_open_after([line], was_open=True)
             size_bytes += len(line)

@@ -42,16 +42,13 @@ def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
     return msgspec.structs.replace(format, rows=rows)
 
 
-def guess_file_encoding(
-    read_at: Callable[[int, int], bytes], size: int, first: bytes, format: TextFormat
-) -> TextFormat:
+def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: bytes) -> bool:
     """Guess from the ``first`` bytes of an uncompressed file, and from places up to its end."""
     starts = (max(0, size * place // PLACES - PLACE_BYTES) for place in range(1, PLACES + 1))
     pieces = [read_at(start, min(PLACE_BYTES, size - start)) for start in starts]
     lines = [piece.partition(b"\n")[2] for piece in pieces]
     whole = [*(piece.rpartition(b"\n")[0] for piece in (first, *lines[:-1])), lines[-1]]
-    sample = b"\n".join(whole)
-    return msgspec.structs.replace(format, encoding=WINDOWS) if _is_windows_text(sample) else format
+    return _is_windows_text(b"\n".join(whole))
 
 
 def find_contradiction(data: bytes, format: TextFormat) -> UnicodeDecodeError | None:

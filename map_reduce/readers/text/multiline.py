@@ -104,9 +104,7 @@ class MultilineRecords(RecordKind):
         if pending and (value := _join_lines(pending)) != "":
             yield [first], [value], bytes_in
 
-    def skip(
-        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
-    ) -> tuple[int, int]:
+    def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
         size_bytes = skipped = 0
         for line in lines:
             is_mark = self._is_mark(line, format)

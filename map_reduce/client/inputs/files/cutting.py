@@ -6,26 +6,28 @@ itself gets all of it as one split. For nodes that cannot open it, the text is u
 re-encoded in UTF-8 if it could not be cut. Many small files can share a split if nodes open them
 themselves.
 
-To cut a file into several splits, its lines have to be counted: a pass of a tenth to a quarter of a
-second per gigabyte and processor. A file that is one split needs no pass.
+To cut a file into several splits, its lines have to be counted, unless it is plain text whose line
+numbers nobody needs. This pass takes a tenth to a quarter of a second per gigabyte and processor,
+and the nodes make it for large inputs (``node_counts.py``). A file that is one split needs none.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from map_reduce.client.inputs.files.grouping import group_small_files
 from map_reduce.client.inputs.files.growing import snapshot_file
-from map_reduce.client.inputs.files.line_boundaries import line_cuts, line_starts, record_starts
+from map_reduce.client.inputs.files.line_boundaries import line_cuts, record_starts
 from map_reduce.client.inputs.items.chunking import tapered_shares
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, is_missing_package
-from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
+from map_reduce.jobs.scheduling.partitioning import split_bytes_for
+from map_reduce.messages import FileStamp, FileText, FileTexts, LineCount, TextFormat, UnreadFile
 from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.split_reader import (
     Text,
@@ -52,6 +54,7 @@ SPLIT_BYTES_MIN = 1 << 20
 
 
 SPLIT_BYTES_MAX = 64 << 20
+"""Unless the job would then have too many splits (``split_bytes_for``)."""
 
 
 REMOTE_SPLIT_BYTES_MIN = 8 << 20
@@ -77,6 +80,15 @@ BLOCK_BYTES_MAX = 16 << 20
 
 WHOLE_BYTES_MAX = 1 << 20
 """A larger file that is a single record is not used in a sample of records."""
+
+
+LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
+"""Has other processes count the lines of some of these parts."""
+
+
+def count_nothing(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
+    """Leave all counting to this process."""
+    return {}
 
 
 class FilePlan(msgspec.Struct, frozen=True):
@@ -136,54 +148,83 @@ class TextBlock(msgspec.Struct, frozen=True):
 
 
 def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
-    """Cut the files into splits, a few for each of ``slots``.
+    """Cut the files into splits, and count their lines in this process: see :class:`FileCuts`."""
+    return FileCuts(files, slots).plan(numbered=numbered)
+
+
+class FileCuts:
+    """Files that are cut at line ends, into a few parts for each of ``slots``. This reads little.
 
     Args:
-        numbered: whether line numbers are needed. To count them, most of each file is read.
+        job_bytes: the size of all files of the job, if it has other inputs.
 
-    Raises:
+    Raises (also :meth:`plan`):
         InputMissingError, InputUnreadableError: a file cannot be opened or read.
         InputChangedError: a file became shorter while it was read.
         InputEncodingError: a file that has to be cut clearly has another encoding.
     """
-    size_bytes = max(1, files.size_bytes)
-    even_bytes = size_bytes // (slots * SPLITS_PER_SLOT)
-    local_bytes, remote_bytes = (
-        _clamp(even_bytes, SPLIT_BYTES_MIN, SPLIT_BYTES_MAX),
-        max(even_bytes, REMOTE_SPLIT_BYTES_MIN),
-    )
-    splits: list[FileText] = []
-    stamps: dict[str, FileStamp] = {}
-    unread = list(files.unread)
-    kind = get_record_kind(files.format)
-    total_bytes = 0
-    for number, path in enumerate(files.paths, 1):
-        try:
-            with open_input(path, files) as (file, whole, stamp):
+
+    def __init__(self, files: FileInput, slots: int, job_bytes: int = 0) -> None:
+        self._files, self._slots = files, slots
+        self._size_bytes = max(1, files.size_bytes)
+        self._even_bytes = self._size_bytes // (slots * SPLITS_PER_SLOT)
+        self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(max(job_bytes, files.size_bytes)))
+        self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
+        self._cut: list[tuple[int, int, list[FileText]]] = []  # number, size and parts of each file
+        self._unread: dict[int, UnreadFile] = {}
+        stamps: dict[str, FileStamp] = {}
+        for number, path in enumerate(files.paths):
+            with self._reading(number), open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
                     stamps[path] = stamp
-                pieces = max(
-                    1, round(whole.end / (local_bytes if stamp is not None else remote_bytes))
-                )
-                if pieces > 1 and (kind.is_cut or kind.is_scanned):
-                    pieces = max(pieces, round(whole.end / SPLIT_BYTES_MAX))
-                    processes = round(slots * whole.end / size_bytes)
-                    if stamp is None:
-                        processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
-                    is_last = number == len(files.paths) and stamp is not None
-                    shares = tapered_shares(pieces, slots) if is_last else [1] * pieces
-                    splits += split_file(
-                        whole, file, shares, numbered=numbered, processes=processes
-                    )
-                elif whole.end or not kind.unit:
-                    splits.append(whole)
-                total_bytes += whole.end
+                parts = self._cut_input(whole, file, number, is_local=stamp is not None)
+                self._cut.append((number, whole.end, parts))
+        self.stamps = tuple(stamps.values())
+
+    def plan(self, *, numbered: bool = True, count: LineCounter = count_nothing) -> FilePlan:
+        """Return the splits.
+
+        Args:
+            numbered: whether the line numbers of plain text are needed.
+        """
+        uncounted = (parts for *_, parts in self._cut if _needs_count(parts, numbered))
+        known = count([part for parts in uncounted for part in parts[:-1]])
+        splits: list[FileText] = []
+        total_bytes = 0
+        for number, size_bytes, parts in self._cut:
+            with self._reading(number):
+                splits += _move_to_records(parts, known) if _needs_count(parts, numbered) else parts
+                total_bytes += size_bytes
+        combined = _combine_small_files(splits, self._local_bytes, self._slots)
+        unread = (*self._files.unread, *(file for _, file in sorted(self._unread.items())))
+        return FilePlan(combined, self.stamps, total_bytes, unread)
+
+    def _cut_input(
+        self, whole: FileText, file: OpenFile | RemoteFile, number: int, *, is_local: bool
+    ) -> list[FileText]:
+        kind = get_record_kind(self._files.format)
+        remote_bytes = max(self._even_bytes, REMOTE_SPLIT_BYTES_MIN)
+        pieces = round(whole.end / (self._local_bytes if is_local else remote_bytes))
+        if pieces <= 1 or not (kind.is_cut or kind.is_scanned):
+            return [whole] if whole.end or not kind.unit else []
+        pieces = max(pieces, round(whole.end / self._bytes_max))
+        processes = round(self._slots * whole.end / self._size_bytes)
+        if not is_local:
+            processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
+        is_last = is_local and number == len(self._files.paths) - 1
+        shares = tapered_shares(pieces, self._slots) if is_last else [1] * pieces
+        return _cut_file(whole, file, shares, processes)
+
+    @contextlib.contextmanager
+    def _reading(self, number: int) -> Iterator[None]:
+        """Leave out the file with this number if it cannot be read, and the input allows that."""
+        files = self._files
+        try:
+            yield
         except InputError as error:
             if not files.skip_unreadable or is_missing_package(error):
                 raise
-            unread.append(UnreadFile(files.name_of(path), str(error)))
-    combined = _combine_small_files(splits, local_bytes, slots)
-    return FilePlan(combined, tuple(stamps.values()), total_bytes, tuple(unread))
+            self._unread[number] = UnreadFile(files.name_of(files.paths[number]), str(error))
 
 
 @contextlib.contextmanager
@@ -200,14 +241,18 @@ def open_input(
 
 
 def split_file(
-    whole: FileText,
-    file: OpenFile | RemoteFile,
-    shares: Sequence[int],
-    *,
-    numbered: bool = True,
-    processes: int = 1,
+    whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], *, numbered: bool = True
 ) -> list[FileText]:
-    """Cut the file into parts of about these relative sizes, if possible; a table into even ones.
+    """Cut the file into splits of about these relative sizes, if possible; a table into even
+    ones."""
+    parts = _cut_file(whole, file, shares)
+    return _move_to_records(parts, {}) if _needs_count(parts, numbered) else parts
+
+
+def _cut_file(
+    whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], processes: int = 1
+) -> list[FileText]:
+    """Do what :func:`split_file` does, but cut text at any line ends, and count no lines.
 
     ``processes``: number of parts for a compressed file or an array.
     """
@@ -231,20 +276,28 @@ def split_file(
         ends = line_ends(format)
         if ends.is_stateful:
             return [whole]
-        arguments = file, path, size, shares
-        if not get_record_kind(format).follows_lines:
-            starts = record_starts(*arguments, format, start)
-        elif numbered or format.rows.kind:  # an error in a row is reported with its number
-            starts = line_starts(*arguments, ends, start)
-        else:
-            parts = _splits_from_starts(
-                whole, [(cut, 0) for cut in line_cuts(*arguments, ends, start)], format
-            )
-            later = (msgspec.structs.replace(part, is_numbered=False) for part in parts[1:])
-            return [*parts[:1], *later]
+        cuts = line_cuts(file, path, size, shares, ends, start)
     except OSError as error:
         raise unreadable_error(path, error) from error
-    return _splits_from_starts(whole, [(start, line + number) for start, number in starts], format)
+    head, *later = _splits_from_starts(whole, [(start, line), *((at, 0) for at in cuts[1:])], format)
+    return [head, *(msgspec.structs.replace(part, is_numbered=False) for part in later)]
+
+
+def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
+    """Whether lines must be counted. An error in a row is always reported with its number."""
+    is_cut = bool(parts) and not parts[-1].is_numbered
+    return is_cut and (numbered or bool(parts[0].format.rows.kind))
+
+
+def _move_to_records(
+    parts: Sequence[FileText], known: Mapping[FileText, LineCount]
+) -> list[FileText]:
+    """Return the parts of a file with their line numbers, and cut between records."""
+    whole = msgspec.structs.replace(parts[0], end=parts[-1].end)
+    try:
+        return _splits_from_starts(whole, record_starts(parts, known), whole.format)
+    except OSError as error:
+        raise unreadable_error(whole.path, error) from error
 
 
 def _splits_from_starts(
@@ -386,10 +439,12 @@ def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
             number += kind.count(lines, data)
 
 
-def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[TextBlock]:
+def sample_blocks(
+    files: FileInput, places: int, bytes_max: int, count: LineCounter = count_nothing
+) -> Iterator[TextBlock]:
     """Yield a few lines from about ``places`` places; more places if there are many files.
 
-    Only a little of the files is read, so the line numbers are estimates.
+    Lines are counted only if records can have several. Otherwise their numbers are estimates.
     """
     total = files.size_bytes
     is_line = get_record_kind(files.format).unit
@@ -397,9 +452,11 @@ def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[Tex
         with open_input(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
             if is_line:
-                parts = split_file(whole, file, [1] * share, numbered=False) if whole.end else []
+                parts = _cut_file(whole, file, [1] * share) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
+        if _needs_count(parts, False) and not get_record_kind(parts[0].format).follows_lines:
+            parts = _move_to_records(parts, count(parts[:-1]))
         for part in parts:
             if block := next(read_split_blocks(part, bytes_max), None):
                 if not part.is_numbered:

@@ -8,15 +8,22 @@ import fcntl
 import logging
 import os
 import signal
+from functools import lru_cache
+
+from msgspec.structs import replace
 
 from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.storage.local import OpenFile, read_tail, tail_checksum, unreadable_error
+from map_reduce.readers.storage.local import OpenFile, open_file, read_tail, tail_checksum, unreadable_error
 from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 from map_reduce.readers.text.line_endings import line_ends
 
 log = logging.getLogger(__name__)
+
+REMEMBERED_BYTES_MIN = 16 << 20
+"""The encoding of a file is guessed only once if it is too large to be rewritten unnoticed, within
+one tick of the file system's clock."""
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
@@ -31,23 +38,29 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
             status = os.fstat(file.fileno())
             size = _last_complete_line(path, file, format, size, status.st_size)
             last = read_tail(file, size)
+        stamp = FileStamp(path, status.st_dev, status.st_ino, size, status.st_mtime_ns)
         if format.rows.guesses_encoding and size > DETECTION_BYTES:
-            format = _with_guessed_encoding(path, file, format, size)
+            guess = _recall_encoding if size >= REMEMBERED_BYTES_MIN else _guess_encoding
+            format = replace(format, encoding=guess(stamp, status.st_ctime_ns) or format.encoding)
     except OSError as error:
         raise unreadable_error(path, error) from error
-    stamp = FileStamp(path, status.st_dev, status.st_ino, size, status.st_mtime_ns)
     ending = tail_checksum(last, status)
     return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending), stamp
 
 
-def _with_guessed_encoding(path: str, file: OpenFile, format: TextFormat, size: int) -> TextFormat:
-    """Look beyond the first bytes, which are all that a reader sees before it begins."""
-    from map_reduce.readers.text.cp1252 import guess_file_encoding  # late: only for CSV
+def _guess_encoding(stamp: FileStamp, changed_ns: int) -> str:
+    """Look beyond the first bytes, which are all that a reader sees before it begins. Returns ""
+    for the usual encoding. ``changed_ns`` only tells the versions of a file apart."""
+    from map_reduce.readers.text import cp1252  # late: only for CSV
 
-    first = file.read_at(0, DETECTION_BYTES)
-    if detect_packing(first, path):
-        return format
-    return guess_file_encoding(file.read_at, size, first, format)
+    with open_file(stamp.path) as file:
+        first = file.read_at(0, DETECTION_BYTES)
+        if detect_packing(first, stamp.path):
+            return ""
+        return cp1252.WINDOWS if cp1252.is_windows_file(file.read_at, stamp.size, first) else ""
+
+
+_recall_encoding = lru_cache(maxsize=64)(_guess_encoding)
 
 
 def _last_complete_line(

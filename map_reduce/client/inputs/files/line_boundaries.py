@@ -1,104 +1,65 @@
 """Finds where to cut a file of lines, and the line numbers at these places.
 
 First the cuts are found: for each share of the file, the first line end after its beginning.
-This reads little. Then the lines between the cuts are counted, which reads all bytes up to the
-last cut::
+This reads little. Then each part but the last is counted by itself (``readers/line_counts.py``),
+which nodes can do. The counts, in order, give the number of each cut's line, and prove whether it
+is inside a quoted field. A cut inside a record moves to the end of that record::
 
-    file     ├────────╮──────────╮─────────╮──────────┤
-    cuts     0        a          b         c             (behind a line end each)
-    counts     3 lines   4 lines   2 lines               by a thread for each processor
-    lines    0        3          7         9
-
-Reading releases the interpreter's lock, and so does compiled code that counts.
+    file      ├────────╮──────"───╮──"╮─────╮──────────┤
+    cuts      0        a          b         c             (behind a line end each)
+    counts      3 lines   4 lines   2 lines
+    is open   no       no         yes       no
+    splits    0        a              b'    c
+    lines     0        3              8     9
 """
 
 from __future__ import annotations
 
-import itertools
-import logging
-import threading
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, pairwise
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from map_reduce.errors import InputChangedError
-from map_reduce.messages import TextFormat
+from map_reduce.messages import FileText, LineCount
 from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.line_counts import count_lines, read_range
+from map_reduce.readers.split_reader import open_split
 from map_reduce.readers.storage.local import OpenFile
-from map_reduce.readers.text.line_endings import LineEnds, line_ends, lines_backwards
-from map_reduce.server.configs import processors
+from map_reduce.readers.text.line_endings import LineEnds, line_ends
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
 
-log = logging.getLogger(__name__)
-
-
-READ_BYTES = 1 << 18
-"""Size of each read; it stays in a processor's cache until its lines are counted."""
-
-
-THREADS_MAX = 8
-
-
-BYTES_PER_THREAD_MIN = 4 << 20
-
-
-def line_starts(
-    file: OpenFile | RemoteFile,
-    path: str,
-    size: int,
-    shares: Sequence[int],
-    ends: LineEnds,
-    start: int = 0,
-) -> list[tuple[int, int]]:
-    """Return the (byte, line number) at which each part of a file starts.
-
-    There are fewer parts if lines are longer than parts.
-
-    Args:
-        file: its read position is not used.
-        size: its length in bytes, at least 1.
-        shares: the relative sizes of the parts.
-        ends: the marks at which its lines end.
-        start: where the first line starts.
-
-    Raises:
-        InputChangedError: the file is shorter than ``size``.
-        OSError: the file cannot be read.
-    """
-    cuts = line_cuts(file, path, size, shares, ends, start)
-    [counts] = _count_marks(file, path, list(pairwise(cuts)), ends)
-    return list(zip(cuts, accumulate(counts, initial=0), strict=True))
-
 
 def record_starts(
-    file: OpenFile | RemoteFile,
-    path: str,
-    size: int,
-    shares: Sequence[int],
-    format: TextFormat,
-    start: int,
+    parts: Sequence[FileText], known: Mapping[FileText, LineCount]
 ) -> list[tuple[int, int]]:
-    """Like :func:`line_starts`, for records of several lines: cuts move to a record's start."""
-    kind, ends = get_record_kind(format), line_ends(format)
-    cuts = line_cuts(file, path, size, shares, ends, start)
-    sign = kind.sign(format)
-    counts = _count_marks(file, path, list(pairwise(cuts)), ends, *([sign] if sign else []))
-    signs = counts[1] if sign else itertools.repeat(0)
+    """Return the (byte, line number) of the first record from the start of each part on.
 
-    def read(first: int, end: int) -> bytes:
-        return b"".join(data for _, data in _read_range(file, path, first, end, len(ends.mark)))
+    There are fewer starts if records are longer than parts.
 
-    starts = [(start, 0)]
-    for cut, line, has_signs in zip(cuts[1:], accumulate(counts[0]), signs, strict=False):
-        if cut <= starts[-1][0]:
-            continue  # the previous cut has already moved past it
-        before = lines_backwards(read, starts[-1][0], cut, ends) if has_signs else ()
-        size_bytes, skipped = kind.skip(_read_lines(file, path, cut, size, ends), format, before)
-        if cut + size_bytes >= size:
-            break
-        starts.append((cut + size_bytes, line + skipped))
+    Args:
+        parts: all of a file, cut at line ends.
+        known: counts of parts. The others are counted here.
+
+    Raises:
+        InputError, OSError: the file cannot be read, or has become shorter.
+    """
+    first, size = parts[0], parts[-1].end
+    kind, ends = get_record_kind(first.format), line_ends(first.format)
+    missing = [part for part in parts[:-1] if part not in known]
+    own = dict(zip(missing, count_lines(missing), strict=True))
+    starts, line, is_open = [(first.start, first.first_line)], first.first_line, False
+    with open_split(first) as file:
+        for part in parts[:-1]:
+            count = known.get(part) or own[part]
+            line, is_open = line + count.lines, count.ends_open[is_open]
+            if part.end <= starts[-1][0]:
+                continue  # the previous cut has already moved past it
+            lines = _read_lines(file, part.path, part.end, size, ends)
+            size_bytes, skipped = kind.skip(lines, first.format, is_open)
+            if part.end + size_bytes >= size:
+                break
+            starts.append((part.end + size_bytes, line + skipped))
     return starts
 
 
@@ -107,7 +68,7 @@ def _read_lines(
 ) -> Iterator[bytes]:
     """Yield lines with their ends; the first begins at ``start``."""
     rest: list[bytes] = []
-    for _, data in _read_range(file, path, start, end, len(ends.mark)):
+    for _, data in read_range(file, path, start, end, len(ends.mark)):
         for line in ends.lines(data):
             rest.append(line)
             if line.endswith(ends.mark):
@@ -125,7 +86,18 @@ def line_cuts(
     ends: LineEnds,
     start: int = 0,
 ) -> list[int]:
-    """Return the bytes at which the parts start, without line numbers; reads little of the file."""
+    """Return the bytes at which the parts start; reads little of the file.
+
+    Args:
+        file: its read position is not used.
+        size: its length in bytes, at least 1.
+        shares: the relative sizes of the parts.
+        start: where the first line starts.
+
+    Raises:
+        InputChangedError: the file is shorter than ``size``.
+        OSError: the file cannot be read.
+    """
     cuts = [start]
     *offsets, total = accumulate(shares)
     for offset in offsets:
@@ -144,64 +116,8 @@ def _end_of_line(
 ) -> int:
     """Return the end of the line that contains the byte at ``position``."""
     position -= position % len(ends.mark)
-    for start, data in _read_range(file, path, position, size, len(ends.mark)):
+    for start, data in read_range(file, path, position, size, len(ends.mark)):
         offset = ends.first(data)
         if offset:
             return start + offset
     return size
-
-
-def _read_range(
-    file: OpenFile | RemoteFile, path: str, start: int, end: int, width: int
-) -> Iterator[tuple[int, bytes]]:
-    """Yield the bytes from ``start`` to ``end`` in pieces with their positions, which are multiples
-    of ``width``."""
-    while start < end:
-        data = file.read_at(start, min(max(READ_BYTES, width), end - start))
-        if not data:
-            raise InputChangedError(
-                f"{path!r} became shorter while it was read; submit the job again"
-            )
-        if len(data) % width and len(data) > width:
-            data = data[: -(len(data) % width)]
-        yield start, data
-        start += len(data)
-
-
-def _count_marks(
-    file: OpenFile | RemoteFile, path: str, ranges: list[tuple[int, int]], *marks: LineEnds
-) -> list[tuple[int, ...]]:
-    """Return how often each mark is in each range, reading the file once. Raises the exceptions of
-    reading."""
-    stopped = threading.Event()
-
-    def count(span: tuple[int, int]) -> tuple[int, ...]:
-        totals = (0,) * len(marks)
-        for _, data in _read_range(file, path, *span, len(marks[0].mark)):
-            if stopped.is_set():
-                break
-            totals = tuple(n + mark.count(data) for n, mark in zip(totals, marks, strict=True))
-        return totals
-
-    size_bytes = ranges[-1][1] - ranges[0][0] if ranges else 0
-    threads = min(
-        processors(), THREADS_MAX, len(ranges), size_bytes // max(1, BYTES_PER_THREAD_MIN)
-    )
-    if threads > 1:
-        from concurrent.futures import ThreadPoolExecutor  # late: most inputs are small
-
-        with ThreadPoolExecutor(threads, "count-lines") as pool:
-            try:
-                return _group_by_mark(pool.map(count, ranges), marks)
-            except RuntimeError as error:
-                log.info("the lines of %s are counted by one thread: %s", path, error)
-            finally:  # after an error or Ctrl-C, the others end with their current piece
-                stopped.set()
-        stopped.clear()
-    return _group_by_mark(map(count, ranges), marks)
-
-
-def _group_by_mark(
-    counts: Iterable[tuple[int, ...]], marks: Sequence[LineEnds]
-) -> list[tuple[int, ...]]:
-    return [*zip(*counts, strict=True)] or [()] * len(marks)

@@ -45,18 +45,18 @@ INPUTS_MAX = 32
 _SEED = 1
 
 
-def sample_for_sorting(sources: Sequence[AnyInput | SampleInput]) -> tuple[Split, ...]:
+def sample_for_sorting(sources: Sequence[AnyInput | SampleInput], count: cutting.LineCounter = cutting.count_nothing) -> tuple[Split, ...]:
     """Return sampled records of all inputs, as splits.
 
     Items must have been read already, through :func:`.reservoir.with_reservoir`.
     """
-    splits = tuple(split for source in sources for split in _sample_source(source))
+    splits = tuple(split for source in sources for split in _sample_source(source, count))
     return _thin_splits(splits, INPUTS_MAX)
 
 
-def _sample_source(source: AnyInput | SampleInput) -> tuple[Split, ...]:
+def _sample_source(source: AnyInput | SampleInput, count: cutting.LineCounter) -> tuple[Split, ...]:
     if isinstance(source, FileInput):
-        return sample_file_lines(source)
+        return sample_file_lines(source, count)
     if isinstance(source, RingInput):
         readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
         return _thin_splits(tuple(readable))
@@ -92,12 +92,12 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
     return (*splits, *(_to_split(_thin_records(records)) if records else ()))
 
 
-def sample_file_lines(files: FileInput) -> tuple[InlineItems]:
+def sample_file_lines(files: FileInput, count: cutting.LineCounter = cutting.count_nothing) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are left out, because the job will report them."""
     records: list[SampledRecord] = []
     positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
-        for block in cutting.sample_blocks(files, positions, length):
+        for block in cutting.sample_blocks(files, positions, length, count):
             records += block.records(length, typed=True)[:: positions // POSITIONS_MIN]
     return _to_split(_thin_records(records))
 

@@ -30,7 +30,6 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.files.cutting import split_file
 from map_reduce.client.inputs.files.growing import snapshot_file
-from map_reduce.client.inputs.files.line_boundaries import THREADS_MAX
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.stable import file_memo
 from map_reduce.errors import InputError
@@ -39,6 +38,7 @@ from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.line_counts import THREADS_MAX
 from map_reduce.readers.split_reader import SplitStream, open_split
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
