@@ -1,0 +1,136 @@
+"""The nodes count the lines and quotes of large files, and the script reads little of them."""
+
+from __future__ import annotations
+
+import csv
+import io
+import os
+import random
+from itertools import pairwise
+
+import pytest
+from store_servers import nothing_kept, web_server
+
+from map_reduce import Csv, Files, JsonLines, ServerInterface, origin
+from map_reduce.client.function_check import FunctionCheck
+from map_reduce.client.inputs.files import cutting, line_boundaries, node_counts
+from map_reduce.errors import InputUnreadableError, NoNodeError
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def shared_server():
+    with ServerInterface(quiet=True) as server:
+        yield server
+
+
+@pytest.fixture
+def counted_here(monkeypatch):
+    """Cut small files, and leave them to the nodes. Returns the parts that the script counts."""
+    for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "REMOTE_SPLIT_BYTES_MIN"):
+        monkeypatch.setattr(cutting, name, 40)
+    monkeypatch.setattr(node_counts, "SCRIPT_BYTES_MAX", 0)
+    counted, count_lines = [], line_boundaries.count_lines
+
+    def note(parts):
+        counted.extend(parts)
+        return count_lines(parts)
+
+    monkeypatch.setattr(line_boundaries, "count_lines", note)
+    return counted
+
+
+def nasty_table(seed):
+    """Return a text, and its rows by line number, as the csv module reads them."""
+    draw = random.Random(seed)
+    like_rows = "1,2\n" * 30
+    cells = ["a", '32"', 'a""', '""', '"\n"', '",""\n"""', '"\n,"', f'"{like_rows}"', "b" * 90]
+    text = "x,y\n" + "".join(f"{number},{draw.choice(cells)}\n" for number in range(60))
+    reader = csv.reader(io.StringIO(text))
+    ends = pairwise((reader.line_num, row) for row in reader)
+    return text, {start: dict(zip("xy", row, strict=True)) for (start, _), (_, row) in ends}
+
+
+def by_number(server, data, **how):
+    job = server.startup(data, lambda number, row: [(number, row)], lambda _, rows: rows[0], **how)
+    return job.result()
+
+
+@pytest.mark.filterwarnings("ignore:rows of CSV may be lost")
+class TestCuts:
+    @pytest.mark.parametrize("seed", range(3))
+    def test_rows_are_those_of_the_csv_module(self, shared_server, counted_here, tmp_path, seed):
+        text, expected = nasty_table(seed)
+        (tmp_path / "a.csv").write_text(text)
+        assert by_number(shared_server, Csv(tmp_path / "a.csv"), sort=seed == 0) == expected
+        assert not counted_here
+
+    def test_a_remote_file(self, counted_here):
+        text, expected = nasty_table(3)
+        with nothing_kept(), web_server() as web, ServerInterface(quiet=True) as server:
+            web.files["a.csv"] = text.encode()
+            assert by_number(server, Csv(web.address("a.csv"))) == expected
+        assert not counted_here
+
+    @pytest.mark.parametrize("method", ["start_count", "await_count"])
+    def test_the_script_counts_what_no_node_does(
+        self, shared_server, counted_here, tmp_path, monkeypatch, method
+    ):
+        def fail(*arguments):
+            raise NoNodeError("it has gone")
+
+        monkeypatch.setattr(FunctionCheck, method, fail)
+        text, expected = nasty_table(4)
+        (tmp_path / "a.csv").write_text(text)
+        assert by_number(shared_server, Csv(tmp_path / "a.csv")) == expected
+        assert counted_here
+
+
+def test_the_parts_of_a_node_that_fails_go_to_the_others(counted_here, tmp_path):
+    class Check:
+        def list_lanes(self, readers):
+            return readers
+
+        def start_count(self, member, work):
+            return work
+
+        def await_count(self, member, work, wait_s):
+            if member == "dead":
+                raise NoNodeError("it has gone")
+            return [part.start for part in work.parts]
+
+    whole = cutting.FileText("a", 0, 1, 0, 100, 0, cutting.TextFormat())
+    parts = [node_counts.replace(whole, start=at, end=at + 1) for at in range(100)]
+    counts = node_counts.count_on_nodes(Check(), ["one", "dead", "other"], parts)
+    assert counts == {part: part.start for part in parts}
+
+
+def test_origins_and_errors_have_true_line_numbers(shared_server, counted_here, tmp_path):
+    path = tmp_path / "a.jsonl"
+    path.write_text("".join(f"{number}\n" for number in range(200)))
+    for data in (JsonLines(path), Files(path)):
+        numbers = shared_server.read(data).map(lambda _: origin().number).collect()
+        assert numbers == [*range(200)]
+    path.write_text("1\n" * 190 + "{\n" + "1\n" * 9)
+    with pytest.raises(InputUnreadableError, match="line 191 of"):
+        shared_server.read(JsonLines(path)).count()
+    assert not counted_here
+
+
+def count_read_bytes():
+    with open("/proc/self/io") as file:
+        return int(file.readline().split()[1])
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="only Linux counts the bytes")
+@pytest.mark.parametrize(
+    ("kind", "head", "line"), [(Csv, "city,note\n", "Rome,%s\n"), (JsonLines, "", '{"city":"Rome","note":"%s"}\n')], ids=["csv", "json"]
+)
+def test_the_script_reads_only_samples(shared_server, tmp_path, kind, head, line):
+    path = tmp_path / "a"
+    for rows in (1, 60_000):  # the first run imports the modules
+        path.write_text(head + line % ("x" * 800) * rows)
+        before = count_read_bytes()
+        assert shared_server.read(kind(path)).count_by("city").collect() == [("Rome", rows)]
+    assert count_read_bytes() - before < 2_000_000  # of 48 MB, and no more of larger files

@@ -1,0 +1,114 @@
+"""Splits and partitions of terabytes, on 100 nodes with 8 slots. No file is needed for this."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from itertools import accumulate, chain
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from scheduling_fakes import job
+
+from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.jobs.scheduling import partitioning
+from map_reduce.jobs.scheduling.stages import StageSequence
+from map_reduce.jobs.scheduling.stored import StageEnd
+from map_reduce.messages import (
+    SPEC_BYTES_MAX,
+    BlockRef,
+    CachePlan,
+    Figures,
+    FileStamp,
+    FileText,
+    OutputPart,
+    Progress,
+    Stage,
+    StageInput,
+    StagePlan,
+    StageProgress,
+    Tally,
+    TextFormat,
+    get_split_bytes,
+    get_split_pieces,
+)
+
+SLOTS = 800
+TIB = 1 << 40
+
+
+def cut(monkeypatch, size_bytes, files, *, is_local=True, job_bytes=0):
+    each = size_bytes // files
+
+    @contextmanager
+    def open_input(path, _):
+        file = SimpleNamespace(read_at=lambda offset, size: b"a\nb\n"[:size])
+        stamp = FileStamp(path, 0, 0, each, 0) if is_local else None
+        yield file, FileText(path, 0, each, 0, each, 0, TextFormat()), stamp
+
+    monkeypatch.setattr(cutting, "open_input", open_input)
+    paths = tuple(f"/data/{number}" for number in range(files))
+    source = FileInput(paths=paths, size_bytes=size_bytes, format=TextFormat())
+    return cutting.FileCuts(source, SLOTS, job_bytes).plan(numbered=False).splits
+
+
+def check_sizes(splits, partitions, size_bytes):
+    """Check a shuffle of all bytes, with evenly spread keys."""
+    partitioning.check_partition_count(len(splits), partitions)  # the scheduler's memory
+    assert len(msgspec.msgpack.encode(splits)) < SPEC_BYTES_MAX // 8
+    assert len(splits) >= 3 * SLOTS
+    assert max(map(get_split_bytes, splits)) <= size_bytes // 2500
+    tasks_max = partitioning.reduce_tasks_max(size_bytes, SLOTS, len(splits))
+    tasks = partitioning.group_partitions([size_bytes // partitions] * partitions, tasks_max)
+    assert len(tasks) >= 3 * SLOTS  # so each has at most 0.43 GiB for each TiB
+
+
+@pytest.mark.parametrize("size_bytes", [TIB, 10 * TIB])
+@pytest.mark.parametrize(("files", "is_local"), [(1, True), (1, False), (300, True), (9000, False)])
+def test_files_leave_room_for_a_few_reduce_tasks_in_each_slot(
+    monkeypatch, size_bytes, files, is_local
+):
+    splits = cut(monkeypatch, size_bytes, files, is_local=is_local)
+    check_sizes(splits, partitioning.partitions_for(len(splits), SLOTS, size_bytes), size_bytes)
+
+
+def test_the_inputs_of_a_job_share_the_number_of_splits(monkeypatch):
+    splits = [cut(monkeypatch, TIB, 100, job_bytes=10 * TIB) for _ in range(10)]
+    assert partitioning.partitions_for(sum(map(len, splits)), SLOTS, 10 * TIB) >= 3 * SLOTS
+
+
+def second_stage(plan, parts, cache=None):
+    sequence = StageSequence(replace(job(), plan=plan, cache=cache))
+    end = StageEnd(parts, (), StageProgress("read"), Progress(), Tally(), Figures())
+    sequence.advance(end, BlockRef("end", 1, b""))
+    return sequence.begin()[0]
+
+
+def stored(size_bytes, count):
+    refs = (BlockRef(f"part-{number}", size_bytes // count, b"") for number in range(count))
+    return tuple(OutputPart(10, b"", ref) for ref in refs)
+
+
+STAGES = Stage("read", (StageInput(),)), Stage("sort", (StageInput(1),), is_map_only=False)
+PLAN = StagePlan(STAGES, (0,), SLOTS, splits_max=partitioning.splits_max_for(SLOTS))
+
+
+@pytest.mark.parametrize("size_bytes", [TIB, 10 * TIB])
+@pytest.mark.parametrize("count", [5000, 5500, 16_384])
+def test_stored_parts_are_joined(size_bytes, count):
+    parts = stored(size_bytes, count)
+    spec = second_stage(PLAN, parts)
+    check_sizes(spec.splits, spec.partitions, size_bytes)
+    pieces = chain.from_iterable(get_split_pieces(split) or [split.ref] for split in spec.splits)
+    assert [*pieces] == [part.ref for part in parts]
+    *firsts, total = accumulate((split.count for split in spec.splits), initial=0)
+    assert ([split.first_index for split in spec.splits], total) == (firsts, 10 * count)
+
+
+def test_jobs_of_earlier_releases_and_with_a_cache_keep_their_tasks():
+    old_fields = msgspec.msgpack.encode([STAGES, (0,), SLOTS, False])
+    old_plan, parts = msgspec.msgpack.decode(old_fields, type=StagePlan), stored(TIB, 16_384)
+    for spec in (second_stage(old_plan, parts), second_stage(PLAN, parts, CachePlan((), ()))):
+        assert (len(spec.splits), spec.partitions) == (16_384, 1024)
