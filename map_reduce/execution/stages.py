@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord
+from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord, return_none
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
@@ -29,6 +29,7 @@ class StageTask(NamedTuple):
         outputs, samples: the files with its side inputs, by the stage that has made them.
         locate: returns the place of the record that is being mapped.
         note_step: in an attempt that traces crashes, it is called before each call of a step.
+        note_life: starts the time limit of the current record or key again.
     """
 
     stage: int
@@ -39,6 +40,7 @@ class StageTask(NamedTuple):
     samples: Mapping[int, Path]
     locate: Callable[[], RecordPlace]
     note_step: Callable[[StepLabel], None] | None = None
+    note_life: Callable[[], None] = return_none
 
 
 class StepTracer:
@@ -98,6 +100,7 @@ def select_functions(
         outputs={side.stage: path for side, path in sides if not side.is_sample},
         samples={side.stage: path for side, path in sides if side.is_sample},
         locate=tracker.tell_place,
+        note_life=lambda: setattr(tracker, "is_alive", True),
     )
     if not order.careful or tracker.note is None:
         return functions.map.for_task(task)

@@ -23,13 +23,15 @@ class StageInput(msgspec.Struct, frozen=True, array_like=True):
 
     A join is planned in two ways, and the size of one side decides between them. So the input is
     only mapped if the outputs of all stages in ``broadcasts`` are small enough to be sent to every
-    worker, and that of the stage ``unless_broadcast``, if there is one, is not.
+    worker, and those of the stage ``unless_broadcast``, if there is one, and of the stages in
+    ``too_large`` are not. The output of a skipped stage is small enough.
     """
 
     stage: Count = 0
     source: Count = 0
     broadcasts: tuple[Count, ...] = ()
     unless_broadcast: Count = 0
+    too_large: tuple[Count, ...] = ()
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True):

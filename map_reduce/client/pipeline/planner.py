@@ -14,11 +14,14 @@ A sort stores its items first, so that a sample of their keys costs no second ca
 For a limit, each task stores only its first items, and the next stage drops the surplus. If a sort
 comes directly before it, only the best items of each task are sorted.
 
-A join stores its smaller side first. Only then is the size known, so the plan has both ways to go
-on, and each feed says in which case it is needed::
+A join first stores the side that seems smaller. Only then is its size known, so the plan has all
+ways to go on, and each feed says in which case it is needed::
 
-    small side ─▶ stored ─┬─ it fits in memory ─▶ large side, joined as it is read ─┬─▶ next step
-                          └─ it does not ─▶ large side stored ─▶ both shuffled ─────┘
+    one side stored ─┬─ it fits in memory ─▶ other side, joined as it is read ──────┬─▶ next step
+                     └─ other side stored ─┬─ that fits ─▶ first side, joined ──────┤
+                                           └─ both shuffled ────────────────────────┘
+
+The middle way is for inner joins. With a cache it is left out, since it would change the keys.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import asdict, replace
 
-from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline import side_sizes, steps
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import (
@@ -48,6 +51,12 @@ FUSED_MAX = 100
 """Fused operations call one another, so a stage is cut after this many."""
 
 NAME_CHARACTERS_MAX = 80
+
+PACKED_SIDE_BYTES_MIN = 64 << 20
+"""A side of a join from less input is likely to be broadcast, so its rows are not packed."""
+
+NARROWED_BYTES_MIN = 1 << 20
+"""A side of a join from less input is broadcast as it is."""
 
 BEST_ITEMS_MAX = 100_000
 """Up to this many first items are held in memory, by a task of a sort or by the script."""
@@ -112,6 +121,7 @@ class _Planner:
     def __init__(self, last: steps.Step, output: StageOutput, is_cached: bool) -> None:
         self._is_cached = is_cached
         self._stages: list[PlannedStage] = []
+        self._stored_sides: dict[int, _Flow] = {}
         self._sources: dict[steps.SourceFacts, int] = {}
         self._labels = count(1)
         self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
@@ -233,48 +243,107 @@ class _Planner:
     def _plan_sort(self, step: steps.SortStep, flow: _Flow, key: plan.ItemKey) -> _Flow:
         flow = self._add(flow, step, plan.KeyItems(key, "sort"))
         flow = self._cut(flow, step, plan.StorePairs(), f"keys of {step.name}")
+        self._pack_last_stage(True)
         sample = len(self._stages)
         flow = self._add(flow, step, plan.NumberTies(step.reverse))
         return self._cut(flow, step, plan.SortGroups(sample, step.reverse))
 
     def _plan_join(self, step: steps.JoinStep, *sides: _Flow) -> _Flow:
-        small = _side_to_broadcast(step)
+        measure = side_sizes.sum_input_bytes if self._is_cached else side_sizes.guess_bytes
+        sizes = [*map(measure, step.inputs)] if self._needs_sizes(step) else [0.0, 0.0]
+        small = _side_to_broadcast(step.how, sizes)
         if self._is_cached and small is not None:
             # Fused with the join, their entries would depend on the other side, and on which of
             # the two is smaller.
             sides = tuple(self._store(side) if side.calls_functions else side for side in sides)
+        elif small is not None and _can_narrow(step, small, sizes):
+            return self._plan_narrowed_join(step, sides, small, sizes)
         first = 1 if small is None else small
         other = 1 - first
-        stored = {first: self._store_side(step, first, sides[first])}
-        small_stage = len(self._stages)
-
-        unless = 0 if small is None else small_stage
-        stored[other] = self._store_side(step, other, _unless_broadcast(sides[other], unless))
-
-        numbers = stored[0].feeds[0].input.stage, stored[1].feeds[0].input.stage
-        left, right = (
-            self._add(stored[side], step, plan.RouteForJoin(step.how, side == 0, numbers))
-            for side in (0, 1)
-        )
-        both = _unless_broadcast(_merge(right, left), unless)  # a key's right items come first
-        groups, known = plan.JoinGroups(step.how, numbers), _find_known_columns(step)
-        shuffled = self._cut(
-            both, step, plan.JoinRows(step.how, numbers, known) if known else groups
-        )
+        is_large = small is None or sizes[first] > PACKED_SIDE_BYTES_MIN
+        stages = {first: self._store_side(step, first, sides[first], packs=is_large)}
+        unless = 0 if small is None else stages[first]
+        stages[other] = self._store_side(step, other, _unless_broadcast(sides[other], unless))
+        has_second_chance = step.how == "inner" and not self._is_cached
+        shuffled = self._shuffle_sides(step, stages, stages[other] if has_second_chance else unless)
         if small is None:
             return shuffled
 
-        probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], small_stage)
-        probe = plan.ProbeRows(**asdict(probe), known=known) if known else probe
-        return _merge(self._add(_if_broadcast(sides[other], small_stage), step, probe), shuffled)
+        probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], stages[first])
+        if known := _find_known_columns(step):
+            probe = plan.ProbeRows(**asdict(probe), known=known)
+        probed = self._add(_if_broadcast(sides[other], stages[first]), step, probe)
+        if has_second_chance:
+            stored = self._probe_stored(step, first, stages, too_large=(stages[first],))
+            probed = _merge(probed, stored)
+        return _merge(probed, shuffled)
 
-    def _store_side(self, step: steps.JoinStep, side: int, flow: _Flow) -> _Flow:
-        how, output = step.how, plan.StorePairs()
-        if step.blank_sides[side] is not None:  # even its rows without a key show its columns
-            how, output = "outer", plan.StoreRows()
-        keys = plan.KeyForJoin(how, side == 0, step.keys[side])
-        name = f"{('left', 'right')[side]} side of {step.name}"
-        return self._cut(self._add(flow, step, keys), step, output, name)
+    def _needs_sizes(self, step: steps.JoinStep) -> bool:
+        return step.how == "inner" or not (step.how == "outer" or self._is_cached)
+
+    def _plan_narrowed_join(
+        self, step: steps.JoinStep, sides: tuple[_Flow, ...], large: int, sizes: list[float]
+    ) -> _Flow:
+        """Store the side that the join keeps, and of the large side only what matches it."""
+        kept = 1 - large
+        is_large = sizes[kept] > PACKED_SIDE_BYTES_MIN
+        stages = {kept: self._store_side(step, kept, sides[kept], packs=is_large)}
+        keyed = self._add(sides[large], step, _key_for_join(step, large))
+        match = plan.ProbeStored(
+            "semi", large == 0, step.keys[large], stages[kept], keeps_keys=True
+        )
+        narrowed = self._add(_if_broadcast(keyed, stages[kept]), step, match)
+        both = _merge(narrowed, _unless_broadcast(keyed, stages[kept]))
+        stages[large] = self._store_keyed(
+            step, large, both._replace(names=keyed.names), packs=False
+        )
+        shuffled = self._shuffle_sides(step, stages, stages[large])
+        return _merge(self._probe_stored(step, kept, stages), shuffled)
+
+    def _store_side(self, step: steps.JoinStep, side: int, flow: _Flow, packs: bool = True) -> int:
+        """Return the number of the stage."""
+        return self._store_keyed(
+            step, side, self._add(flow, step, _key_for_join(step, side)), packs
+        )
+
+    def _store_keyed(self, step: steps.JoinStep, side: int, flow: _Flow, packs: bool) -> int:
+        output = plan.StorePairs() if step.blank_sides[side] is None else plan.StoreRows()
+        stored = self._cut(flow, step, output, f"{('left', 'right')[side]} side of {step.name}")
+        self._stored_sides[len(self._stages)] = stored
+        self._pack_last_stage(packs)
+        return len(self._stages)
+
+    def _pack_last_stage(self, packs: bool) -> None:
+        """The entries of the cache have their items as they are."""
+        self._stages[-1] = replace(self._stages[-1], packs=packs and not self._is_cached)
+
+    def _shuffle_sides(self, step: steps.JoinStep, stages: dict[int, int], unless: int) -> _Flow:
+        """Join the stored sides in a shuffle, unless that stage is broadcast."""
+        numbers = stages[0], stages[1]
+        left, right = (
+            self._add(
+                self._stored_sides[stage], step, plan.RouteForJoin(step.how, is_left, numbers)
+            )
+            for is_left, stage in zip((True, False), numbers, strict=True)
+        )
+        both = _unless_broadcast(_merge(right, left), unless)  # a key's right items come first
+        if known := _find_known_columns(step):
+            return self._cut(both, step, plan.JoinRows(step.how, numbers, known))
+        return self._cut(both, step, plan.JoinGroups(step.how, numbers))
+
+    def _probe_stored(
+        self,
+        step: steps.JoinStep,
+        side: int,
+        stages: dict[int, int],
+        too_large: tuple[int, ...] = (),
+    ) -> _Flow:
+        """Join a stored side with the other one, if that is broadcast."""
+        own, other = stages[side], stages[1 - side]
+        read = StageInput(own, broadcasts=(other,), too_large=too_large)
+        packs = self._stages[own - 1].packs
+        probe = plan.ProbeStored(step.how, side == 0, step.keys[side], other, packs)
+        return self._add(self._stored_sides[own]._replace(feeds=(Feed(read),)), step, probe)
 
     def _add(self, flow: _Flow, step: steps.Step, operation: ItemOperation) -> _Flow:
         """Fuse an operation with those of the flow."""
@@ -343,18 +412,6 @@ def _is_map(step: steps.Step) -> bool:
     return isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.MapItems)
 
 
-def _side_to_broadcast(step: steps.JoinStep) -> int | None:
-    """Return the side of a join that is broadcast if it is small: 0 is the left, 1 the right.
-
-    No task would know that an item of that side has matched nothing, so such items must not be in
-    the result.
-    """
-    if step.how == "inner":
-        left, right = map(_input_bytes, step.inputs)
-        return 0 if left < right else 1
-    return {"outer": None, "right": 0}.get(step.how, 1)
-
-
 def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
     """Return () if the join needs no columns."""
     if step.blank_sides == (None, None):
@@ -364,9 +421,28 @@ def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
     return tuple(None if side is None else find_columns(side) for side in step.blank_sides)
 
 
-def _input_bytes(last: steps.Step) -> float:
-    reads = (step for step in steps.in_running_order(last) if isinstance(step, steps.ReadStep))
-    return sum(source.size_bytes() for read in reads for source in read.sources)
+def _key_for_join(step: steps.JoinStep, side: int) -> plan.KeyForJoin:
+    """Of a side that can be missing, even the rows without a key show its columns."""
+    how = step.how if step.blank_sides[side] is None else "outer"
+    return plan.KeyForJoin(how, side == 0, step.keys[side])
+
+
+def _side_to_broadcast(how: plan.JoinKind, sizes: list[float]) -> int | None:
+    """Return the side of a join that is broadcast if it is small: 0 is the left, 1 the right.
+
+    No task would know that an item of that side has matched nothing, so such items must not be in
+    the result.
+    """
+    if how == "inner":
+        return 0 if sizes[0] < sizes[1] else 1
+    return {"outer": None, "right": 0}.get(how, 1)
+
+
+def _can_narrow(step: steps.JoinStep, side: int, sizes: list[float]) -> bool:
+    """Whether the only side that can be broadcast is far the larger one, and the items of it that
+    match nothing are not needed, not even for their columns."""
+    is_larger = sizes[side] > max(NARROWED_BYTES_MIN, 2 * sizes[1 - side])
+    return is_larger and step.how != "inner" and step.blank_sides == (None, None)
 
 
 def _merge(first: _Flow, second: _Flow) -> _Flow:

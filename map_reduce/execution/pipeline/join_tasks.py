@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -11,6 +11,7 @@ from typing import Any
 
 from map_reduce.execution.pipeline import joins, plan, side_columns
 from map_reduce.execution.pipeline.keys import KeyFunction, as_written
+from map_reduce.execution.pipeline.packing import unpack_item
 from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
 from map_reduce.util import text_traps
 from map_reduce.util.text_traps import has_empty_cell
@@ -19,12 +20,14 @@ from map_reduce.util.text_traps import has_empty_cell
 class BroadcastJoin:
     """The side of a join that every worker has. ``key`` is its key, as the user has given it."""
 
-    def __init__(self, operation: plan.ProbeBroadcast, key: Any, path: Path) -> None:
+    def __init__(
+        self, operation: plan.ProbeBroadcast, key: Any, path: Path, is_packed: bool
+    ) -> None:
         self._key = key
         if isinstance(operation, plan.ProbeRows):
-            self._table, self._blank = side_columns.read_table_and_columns(path)
+            self._table, self._blank = side_columns.read_table_and_columns(path, is_packed)
         else:
-            self._table = read_table(path)
+            self._table = read_table(path, is_packed)
         keys = self._table.first
         self._some_keys = [*islice(keys, 0, None, len(keys) // text_traps.KEYS_MAX + 1)]
         has_tuples = any(type(key) is tuple for key in self._some_keys)
@@ -35,10 +38,13 @@ class BroadcastJoin:
     ) -> tuple[joins.ItemExpander, Callable[[], None]]:
         """Return the function that joins an item, and one to call after the last item."""
         seen: list[Any] = []
-        get_key = joins.join_key_function(operation.key, seen)
+        is_stored = isinstance(operation, plan.ProbeStored)
+        get_key = joins.join_key_function(0 if is_stored else operation.key, seen)
         if self._empty_keys:
             get_key = self._watch_empty_keys(get_key, operation.label.text)
         probe = joins.make_probe(operation, self._table, get_key)
+        if isinstance(operation, plan.ProbeStored):
+            probe = joins.probe_stored(operation, probe)
         if isinstance(operation, plan.ProbeRows):
             blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
             probe = side_columns.with_blanks(probe, blanks)
@@ -79,15 +85,17 @@ class ShuffledJoin:
         if isinstance(output, plan.JoinRows):
             self._seen = [*map(side_columns.read_noted_columns, paths)]
 
-    def begin_task(self) -> Callable[[Any, list[Any]], Iterator[Any]]:
-        """Return the reduce function."""
+    def begin_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
+        """Return the reduce function. ``are_packed``: for the left side, and the right one."""
+        left, right = (partial(map, unpack_item) if one else iter for one in are_packed)
+        unpackers: tuple[Any, Any] = left, right
         output, how = self._output, self._output.how
         text_traps.tell(self._warnings)
 
-        def join(key: Any, values: list[Any]) -> Iterator[Any]:
+        def join(key: Any, values: list[Any]) -> Iterable[Any]:
             if has_empty_cell(key) and values[0][0] != values[-1][0]:  # the tags of both sides
                 text_traps.tell(text_traps.describe_empty_match(key, self._key, output.label.text))
-            return joins.join_group(how, key, values)
+            return joins.join_group(how, unpackers, key, values)
 
         if not isinstance(output, plan.JoinRows):
             return join

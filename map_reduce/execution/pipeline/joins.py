@@ -11,19 +11,21 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator
-from itertools import count, repeat
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count, filterfalse, repeat
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.errors import shown
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function
+from map_reduce.execution.pipeline.packing import unpack_item
 from map_reduce.execution.pipeline.plan import (
     ItemKey,
     JoinKind,
     KeyForJoin,
     ProbeBroadcast,
+    ProbeStored,
     RouteForJoin,
 )
 from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample
@@ -46,7 +48,10 @@ _CELL = "\0a cell of a join"
 
 _NO_MATCH: Any = object()
 
+_TAG, _ITEM, _IS_COPY = itemgetter(0), itemgetter(1), itemgetter(2)
+
 ItemExpander = Callable[[Any], list[Any]]
+Unpacker = Callable[[Iterator[Any]], Iterator[Any]]
 
 
 class HotKey(NamedTuple):
@@ -177,20 +182,48 @@ def make_router(operation: RouteForJoin, hot: dict[Any, HotKey], partitions: int
     return route
 
 
-def join_group(how: JoinKind, key: Any, values: list[Any]) -> Iterator[Any]:
-    """Yield the results for the tagged items of one key or cell.
+def join_group(
+    how: JoinKind, unpackers: tuple[Unpacker, Unpacker], key: Any, values: list[Any]
+) -> Iterable[Any]:
+    """Return the results for the tagged items of one key or cell.
 
     A copy is never unmatched: the sample has shown an item of the other side, in some cell.
+
+    Args:
+        unpackers: give the items of the left side, and of the right one.
     """
-    first_left = bisect_left(values, LEFT, key=itemgetter(0))
+    first_left = bisect_left(values, LEFT, key=_TAG)
     rights, lefts = values[:first_left], values[first_left:]
+    unpack_left, unpack_right = unpackers
     if how in ("semi", "anti"):
-        if bool(rights) is (how == "semi"):
-            yield from (left for _, left, _ in lefts)
-    elif rights and lefts:
-        rights = list(rights) if len(rights) <= ITEMS_IN_MEMORY_MAX else rights
-        yield from ((left, right) for _, left, _ in lefts for _, right, _ in rights)
-    elif lefts and how in ("left", "outer"):
-        yield from ((left, None) for _, left, is_copy in lefts if not is_copy)
-    elif rights and how in ("right", "outer"):
-        yield from ((None, right) for _, right, is_copy in rights if not is_copy)
+        return unpack_left(map(_ITEM, lefts)) if bool(rights) is (how == "semi") else ()
+    if not lefts:
+        unmatched = filterfalse(_IS_COPY, rights) if how in ("right", "outer") else ()
+        return zip(repeat(None), unpack_right(map(_ITEM, unmatched)))
+    if not rights:
+        unmatched = filterfalse(_IS_COPY, lefts) if how in ("left", "outer") else ()
+        return zip(unpack_left(map(_ITEM, unmatched)), repeat(None))
+    left_items = unpack_left(map(_ITEM, lefts))
+    if len(rights) > ITEMS_IN_MEMORY_MAX:
+        return ((left, right) for left in left_items for right in unpack_right(map(_ITEM, rights)))
+    right_items = [*unpack_right(map(_ITEM, rights))]
+    if len(right_items) == 1:
+        return zip(left_items, repeat(right_items[0]))
+    return ((left, right) for left in left_items for right in right_items)
+
+
+def probe_stored(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
+    """Return a probe that takes (key, item) pairs. ``probe`` joins such pairs by their keys."""
+    if operation.keeps_keys:
+        return probe
+    get_item = (lambda pair: unpack_item(pair[1])) if operation.is_packed else _ITEM
+    if operation.how in ("semi", "anti"):
+        return lambda pair: [*map(get_item, probe(pair))]
+    is_left = operation.is_left
+
+    def probe_pair(pair: Any) -> list[Any]:
+        if not (found := probe(pair)):
+            return found
+        return _pair_with_each(get_item(pair), [match[is_left] for match in found], is_left)
+
+    return probe_pair

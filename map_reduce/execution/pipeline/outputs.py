@@ -14,13 +14,16 @@ from typing import Any, BinaryIO
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.pipeline.packing import PackedItems, pack_items
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import (
     dump_lists,
+    dumps,
     explain_unpicklable,
     pickling_error,
 )
 from map_reduce.messages.work import OutputPart
+from map_reduce.util.native import kinds_of
 from map_reduce.util.ordering import IncomparableError, in_order
 from map_reduce.util.text_traps import KEYS_MAX
 
@@ -49,17 +52,23 @@ class PairWriter(ResultWriter):
 
 
 class ItemWriter(PairWriter):
-    """Writes only the values."""
+    """Writes only the values. If they are packed, their readers get the original items."""
+
+    def __init__(self, path: Path, *, digests: bool = True, is_packed: bool = False) -> None:
+        super().__init__(path, digests=digests)
+        self._is_packed = is_packed
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        if self._is_packed and bytes in kinds_of(values):
+            return dumps(([], PackedItems(values)))
         return dump_lists([], values)
 
 
 class ReversingWriter(ItemWriter):
     """Writes the values from the last to the first. They wait in a second file."""
 
-    def __init__(self, path: Path, *, digests: bool = True) -> None:
-        super().__init__(path, digests=digests)
+    def __init__(self, path: Path, *, digests: bool = True, is_packed: bool = False) -> None:
+        super().__init__(path, digests=digests, is_packed=is_packed)
         self._waiting_path = path.with_name(f"{path.name}.reversed")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
         self._pieces: list[tuple[int, int]] = []  # where each is in that file, and its length
@@ -86,8 +95,9 @@ class ReversingWriter(ItemWriter):
 class SamplingWriter(PairWriter):
     """Writes keys and values, and keeps one key of each so many."""
 
-    def __init__(self, path: Path, *, digests: bool = True) -> None:
+    def __init__(self, path: Path, *, digests: bool = True, packs: bool = False) -> None:
         super().__init__(path, digests=digests)
+        self._packs = packs
         self._sampled: list[Any] = []
         self._interval = 1
         self._seen = 0
@@ -101,6 +111,9 @@ class SamplingWriter(PairWriter):
                 self._thin_out()
         self._seen = end
         super().flush()
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        return dump_lists(keys, pack_items(values) if self._packs else values)
 
     def _list_keys(self) -> list[Any]:
         return self.keys

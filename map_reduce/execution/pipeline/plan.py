@@ -23,6 +23,7 @@ from map_reduce.messages.stages import Stage, StageInput
 
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
+    from map_reduce.reducers import Reducer
 
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
 """How the key of an item is found: a function, a column, several columns, or the item itself."""
@@ -239,6 +240,16 @@ class ProbeRows(ProbeBroadcast, frozen=True):
     known: KnownColumns
 
 
+class ProbeStored(ProbeBroadcast, frozen=True):
+    """Takes the (key, item) pairs of a side that is stored already, so no key is made twice.
+
+    A semi join keeps their keys if ``keeps_keys``. ``is_packed``: see :class:`PlannedStage`.
+    """
+
+    is_packed: bool = False
+    keeps_keys: bool = False
+
+
 class RouteForJoin(JoinOperation, frozen=True):
     """Prepares stored (key, item) pairs for the shuffle of a join. ``sides`` are the stages that
     have stored the left and the right side."""
@@ -344,12 +355,32 @@ class JoinRows(JoinGroups, frozen=True):
     known: KnownColumns
 
 
+class LaterSteps(msgspec.Struct, frozen=True):
+    """The first operations of all feeds that read a shuffle, which its reduce tasks run.
+
+    Attributes:
+        combiner: the ready-made reducer that gets their results next, if there is one.
+        is_counted: whether only the number of their results is needed.
+    """
+
+    operations: tuple[ItemOperation, ...]
+    combiner: Reducer | None = None
+    is_counted: bool = False
+
+
 class PlannedStage(msgspec.Struct, frozen=True):
-    """One pass over some feeds. ``name`` lists its steps, for people."""
+    """One pass over some feeds.
+
+    Attributes:
+        name: lists its steps, for people.
+        packs: whether it stores the rows for a join or a sort as bytes (``packing.py``).
+    """
 
     name: str
     feeds: tuple[Feed, ...]
     output: StageOutput
+    packs: bool = False
+    later: LaterSteps | None = None
 
     @property
     def operations(self) -> list[ItemOperation]:

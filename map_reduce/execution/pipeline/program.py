@@ -15,6 +15,7 @@ from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, frozen, key_function
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
@@ -115,11 +116,14 @@ class _StageProgram:
             functions = LoadedFunctions(
                 mapper, reducers.first, None, open_writer=_choose_writer(self._stage), limit=limit
             )
+        if task.input is None and (later := self._stage.later) is not None:
+            functions = functions._replace(open_writer=partial(self._open_for_later, later, task))
         if isinstance(output, plan.JoinGroups | plan.SortGroups):
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
         if task.input is not None:
-            operations = self._stage.feeds[task.input].operations
-            functions = functions._replace(ready_made=_find_ready_made(operations, output))
+            feed = self._stage.feeds[task.input]
+            if not (feed.input.stage and self._stages[feed.input.stage - 1].later):
+                functions = functions._replace(ready_made=_find_ready_made(feed.operations, output))
         return functions._replace(
             step=output.label if output.label.text else None, managed=self._managed
         )
@@ -147,7 +151,32 @@ class _StageProgram:
                 functions = self._sort_functions(mapper, output, task)
         if task.input is not None:
             return functions
-        return functions._replace(open_writer=_choose_writer(self._stage), flattens=True)
+        open_writer = _choose_writer(self._stage, self._gets_packed_items)
+        return functions._replace(open_writer=open_writer, flattens=True)
+
+    @property
+    def _gets_packed_items(self) -> bool:
+        """Whether the results of the stage's reduce are packed."""
+        output = self._stage.output
+        return isinstance(output, plan.SortGroups) and self._stages[output.sample - 1].packs
+
+    def _open_for_later(
+        self, later: plan.LaterSteps, task: StageTask, path: Path, digests: bool
+    ) -> ResultWriter:
+        """Return a writer that runs the later steps. An attempt that looks for the cause of a crash
+        defers them, so that the next stage can name the item."""
+        from map_reduce.execution.pipeline import later_steps
+
+        output = self._stage.output
+        end = fusion.AS_MARKS if later.is_counted else fusion.AS_VALUES
+        steps = None if task.note_step else self._fuse(later.operations, end, task, True)
+        form = later_steps.ReducedItems(
+            has_keys=isinstance(output, plan.ReduceGroups | plan.CountGroups),
+            is_packed=self._gets_packed_items,
+            needs_copies=isinstance(output, plan.ReduceGroups) and _calls_functions(output.reduce),
+        )
+        writer = _choose_writer(self._stage)(path, digests)
+        return later_steps.LaterStepsWriter(writer, form, steps, later.combiner, task.note_life)
 
     def _sort_functions(
         self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask
@@ -177,15 +206,16 @@ class _StageProgram:
     def _join_reduce(self, output: plan.JoinGroups, task: StageTask) -> Callable[..., Any]:
         from map_reduce.execution.pipeline.join_tasks import ShuffledJoin
 
-        keys = [_written_key(self._stages[side - 1]) for side in output.sides]
-        return self._once("join", partial(ShuffledJoin, output, keys, task.samples)).begin_task()
+        sides = [self._stages[side - 1] for side in output.sides]
+        load = partial(ShuffledJoin, output, [*map(_written_key, sides)], task.samples)
+        return self._once("join", load).begin_task([side.packs for side in sides])
 
     def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
 
-        stage = operation.stage
+        stage, side = operation.stage, self._stages[operation.stage - 1]
         load = partial(
-            BroadcastJoin, operation, _written_key(self._stages[stage - 1]), task.outputs[stage]
+            BroadcastJoin, operation, _written_key(side), task.outputs[stage], side.packs
         )
         probe, check = self._once(stage, load).begin_task(operation)
         chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
@@ -198,8 +228,14 @@ class _StageProgram:
 
     def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
         assert task.input is not None
-        operations = self._stage.feeds[task.input].operations
-        return self._fuse(operations, _end_of_chain(self._stage.output, task), task, has_batches)
+        feed, end = self._stage.feeds[task.input], _end_of_chain(self._stage.output, task)
+        later = self._stages[feed.input.stage - 1].later if feed.input.stage else None
+        if later is None:
+            return self._fuse(feed.operations, end, task, has_batches)
+        from map_reduce.execution.pipeline import later_steps
+
+        rest = self._fuse(feed.operations[len(later.operations) :], end, task, has_batches)
+        return later_steps.resume(self._fuse(later.operations, rest, task, has_batches), rest)
 
     def _fuse(
         self,
@@ -317,6 +353,10 @@ def _written_key(stage: plan.PlannedStage) -> Any:
     return as_written(getattr(stage.operations[-1], "key", None))
 
 
+def _calls_functions(reduce: Any) -> bool:
+    return not isinstance(reduce, reducers.Reducer) or reduce.calls_functions
+
+
 def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:
     return items[:1]
 
@@ -368,7 +408,7 @@ def _make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
     return partition_encoder(output.format, output.columns)
 
 
-def _choose_writer(stage: plan.PlannedStage) -> Callable[..., Any]:
+def _choose_writer(stage: plan.PlannedStage, is_packed: bool = False) -> Callable[..., Any]:
     writer: Callable[..., Any]
     output = stage.output
     match output:
@@ -388,15 +428,15 @@ def _choose_writer(stage: plan.PlannedStage) -> Callable[..., Any]:
         case plan.StoreRows():
             from map_reduce.execution.pipeline.side_columns import RowSamplingWriter
 
-            writer = RowSamplingWriter
+            writer = partial(RowSamplingWriter, packs=stage.packs)
         case plan.CountItems():
             writer = outputs.CountingWriter
         case plan.StorePairs():
-            writer = outputs.SamplingWriter
+            writer = partial(outputs.SamplingWriter, packs=stage.packs)
         case plan.StoreItems(with_origins=True):
             writer = outputs.PairWriter
         case plan.SortGroups(reverse=True):
-            writer = outputs.ReversingWriter
+            writer = partial(outputs.ReversingWriter, is_packed=is_packed)
         case _:
-            writer = outputs.ItemWriter
+            writer = partial(outputs.ItemWriter, is_packed=is_packed)
     return lambda path, digests: writer(path, digests=digests)

@@ -46,8 +46,8 @@ def _add_names(blank: BlankRow, items: list[Any]) -> None:
 class RowSamplingWriter(SamplingWriter):
     """Adds the names of its rows to the sample."""
 
-    def __init__(self, path: Path, *, digests: bool = True) -> None:
-        super().__init__(path, digests=digests)
+    def __init__(self, path: Path, *, digests: bool = True, packs: bool = False) -> None:
+        super().__init__(path, digests=digests, packs=packs)
         self._blank: BlankRow = {}
 
     def flush(self) -> None:
@@ -69,10 +69,10 @@ def read_noted_columns(sample: Path) -> BlankRow:
     return dict.fromkeys(chain.from_iterable(noted))
 
 
-def read_table_and_columns(path: Path) -> tuple[JoinTable, BlankRow]:
+def read_table_and_columns(path: Path, is_packed: bool) -> tuple[JoinTable, BlankRow]:
     """Return the table of a side, and its columns. Rows without a key count only for these."""
     blank: BlankRow = {}
-    table = read_table(path, lambda items: _add_names(blank, items))
+    table = read_table(path, is_packed, lambda items: _add_names(blank, items))
     table.first.pop(None, None)
     table.later.pop(None, None)
     return table, blank

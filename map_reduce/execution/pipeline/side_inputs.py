@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError
+from map_reduce.execution.pipeline.packing import unpack_items
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.util.gc_pause import gc_paused
@@ -26,11 +27,12 @@ class JoinTable(NamedTuple):
     later: dict[Any, list[Any]]
 
 
-def read_table(path: Path, look: Callable[[list[Any]], object] = len) -> JoinTable:
+def read_table(path: Path, is_packed: bool, look: Callable[[list[Any]], object] = len) -> JoinTable:
     """Return the table of stored (key, item) pairs. ``look`` gets all items, list by list."""
     first, later = table = JoinTable({}, {})
     with gc_paused():
         for keys, items in _read_lists(path):
+            items = unpack_items(items) if is_packed else items
             look(items)
             for key, item in zip(keys, items, strict=True):
                 if key in first:

@@ -148,6 +148,8 @@ class StageSequence:
             return False
         if read.unless_broadcast and self._is_broadcast(read.unless_broadcast):
             return False
+        if any(map(self._is_broadcast, read.too_large)):
+            return False
         return all(map(self._is_broadcast, read.broadcasts))
 
     def _is_broadcast(self, number: int) -> bool:

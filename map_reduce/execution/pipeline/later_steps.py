@@ -1,0 +1,177 @@
+"""Runs the steps that follow a shuffle inside its reduce tasks, so that only their results are
+stored.
+
+A reduce task cannot be divided among workers, as a map task can. So if the steps prove slow, it
+stores its remaining items as :class:`Deferred`, and the next stage runs the steps on those. For
+slow steps, that costs next to nothing.
+
+Stored pickles name :class:`Deferred`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.errors import MapError
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.pipeline.fusion import ItemChain
+from map_reduce.execution.pipeline.packing import unpack_items
+from map_reduce.execution.placed import without_place
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.shuffle.keys import are_plain
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load
+from map_reduce.execution.step_failures import StepFailure
+from map_reduce.messages.work import OutputPart
+from map_reduce.reducers.ready_made import Reducer, SeveralValues
+from map_reduce.util.native import kinds_of
+
+SLOW_ITEM_S, SLOW_TOTAL_S = 200e-6, 0.05
+"""The steps are slow if they have taken this long for each item, and this long in all."""
+
+RESULTS_AT_A_TIME_MAX = 1 << 14
+
+
+class Deferred(NamedTuple):
+    """An item on which the steps have yet to run."""
+
+    item: Any
+
+
+class ReducedItems(NamedTuple):
+    """How the results of a reduce become items.
+
+    Attributes:
+        has_keys: whether an item is a key with its result, and not only the result.
+        is_packed: see ``packing.py``.
+        needs_copies: whether results are the user's. Pickling turns their iterators into lists.
+    """
+
+    has_keys: bool = False
+    is_packed: bool = False
+    needs_copies: bool = False
+
+
+class LaterStepsWriter(ResultWriter):
+    """Takes the results of a reduce, and hands what the steps make of them to ``output``.
+
+    Args:
+        steps: a chain whose pairs have the items as values; None defers all items.
+        combiner: the reducer of the next shuffle, if that gets the steps' items as they are.
+        note_life: tells the node that the task makes progress, since one key can have many items.
+    """
+
+    def __init__(
+        self,
+        output: ResultWriter,
+        form: ReducedItems,
+        steps: ItemChain | None,
+        combiner: Reducer | None,
+        note_life: Callable[[], None],
+    ) -> None:
+        super().__init__(Path(), digests=False)
+        self._output = output
+        self._form = form
+        self._steps = steps
+        self._combiner = combiner
+        self._note_life = note_life
+        self._spent_s = 0.0
+        self._items_in = 0
+        self._results_at_a_time = 1
+
+    def flush(self) -> None:
+        if self._form.needs_copies:
+            super().flush()
+        else:
+            self._pass_on(self.keys, self.values)
+            self.keys.clear()
+            self.values.clear()
+
+    def _append(self, data: bytes) -> None:
+        self._pass_on(*load(data, "the results of a reduce"))
+
+    def _pass_on(self, keys: list[Any], values: list[Any]) -> None:
+        values = unpack_items(values) if self._form.is_packed else values
+        items = zip(keys, values, strict=True) if self._form.has_keys else iter(values)
+        if self._steps is not None:
+            pairs = chain.from_iterable(map(self._steps.one, self._while_quick(items)))
+            try:
+                self._store(map(itemgetter(1), pairs), self._combiner)
+            except StepFailure as failed:
+                raise _explain(failed) from failed.error
+        self._store(map(Deferred, items), None)
+
+    def _while_quick(self, items: Iterator[Any]) -> Iterator[Any]:
+        """Yield items until the steps prove slow."""
+        now = time.perf_counter
+        start_s, count = now() - self._spent_s, self._items_in
+        for item in items:
+            yield item
+            count += 1
+            if (spent_s := now() - start_s) > SLOW_TOTAL_S and spent_s > count * SLOW_ITEM_S:
+                self._steps = None
+                break
+        self._spent_s, self._items_in = now() - start_s, count
+
+    def _store(self, results: Iterator[Any], combiner: Reducer | None) -> None:
+        """Write results in lists that grow as long as they take little memory."""
+        output = self._output
+        while some := list(islice(results, self._results_at_a_time)):
+            count, bytes_before = len(some), output.bytes
+            output.values += some if combiner is None else _combine(some, combiner)
+            output.keys += [None] * len(output.values)
+            output.flush()
+            fitting = count * PIECE_BYTES // max(1, output.bytes - bytes_before)
+            self._results_at_a_time = max(1, min(8 * count, fitting, RESULTS_AT_A_TIME_MAX))
+            self._note_life()
+
+    def finish(self) -> OutputPart:
+        self.flush()
+        part = self._output.finish()
+        self.bytes = self._output.bytes
+        return part
+
+    def close(self) -> None:
+        self._output.close()
+
+
+def _combine(pairs: list[Any], combiner: Reducer) -> Iterable[Any]:
+    """Return fewer pairs with the same reduction, if their keys are plain and repeat."""
+    if kinds_of(pairs) != {tuple} or {*map(len, pairs)} != {2}:
+        return pairs  # the next stage explains what is wrong with them
+    keys = [*map(itemgetter(0), pairs)]
+    if not are_plain(keys) or 2 * len(different := dict.fromkeys(keys)) > len(keys):
+        return pairs
+    groups: dict[Any, list[Any]] = {key: [] for key in different}
+    for key, value in pairs:
+        groups[key].append(value)
+    combined = ((key, combiner.combine(key, values)) for key, values in groups.items())
+    return [
+        (key, value)
+        for key, result in combined
+        for value in (result if type(result) is SeveralValues else [result])
+    ]
+
+
+def _explain(failed: StepFailure) -> UserCodeFailure:
+    label, item = failed.label, without_place(failed.item)
+    location = RecordLocation("reduce", -1, label.text, "", (label.number, (failed.item,)))
+    where = f"in {label.text}: {format_value(item)}{failed.hint}"
+    failure = UserCodeFailure(MapError, where, original=failed.error, location=location)
+    failure.step, failure.items = label, (item,)
+    return failure
+
+
+def resume(steps: ItemChain, rest: ItemChain) -> ItemChain:
+    """Return the chain of the next stage: deferred items take ``steps``, the others ``rest``."""
+    steps_one, rest_one = steps.one, rest.one
+
+    def one(item: Any) -> Iterable[Any]:
+        return steps_one(item.item) if type(item) is Deferred else rest_one(item)
+
+    return ItemChain(one, lambda items: chain.from_iterable(map(one, items)), steps.end)
