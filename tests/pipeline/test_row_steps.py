@@ -299,3 +299,17 @@ def test_each_call_is_one_numbered_step(read):
     ]
     with pytest.raises(MapError, match="step 5, map"):
         failing.collect()
+
+
+def test_steps_for_rows_read_a_table_without_naming_a_column(read, table, tmp_path):
+    def city(row):
+        return row["city"]
+
+    rows = read(table)
+    assert rows.aggregate(n=reducers.count).collect() == [{"n": 3}]
+    assert rows.select(c=city).take(1) == [{"c": "Rome"}]
+    assert rows.assign(c=city).take(1) == [{"city": "Rome", "amount": "5", "c": "Rome"}]
+    assert rows.join(rows, on=city, merge=True).count() == 5
+    for text in ("one\ntwo\nthree\n", "Well, it is late.\nGo home now.\nYes, yes, I will.\n"):
+        (tmp_path / "lines.txt").write_text(text)
+        assert read(tmp_path / "lines.txt").aggregate(n=reducers.count).collect() == [{"n": 3}]

@@ -31,7 +31,7 @@ from map_reduce.client.pipeline.arguments import (
     name_call,
 )
 from map_reduce.client.pipeline.frames import on_frames
-from map_reduce.client.pipeline.named_columns import with_table_inputs
+from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
@@ -615,12 +615,14 @@ class Pipeline(Actions[T_co]):
             return pairs
         from map_reduce.execution.pipeline.merged_rows import MergeRows
 
-        left, right = pairs._step.inputs
+        left, right = (
+            as_rows(side, ANY_COLUMN, self._runner.open_source) for side in pairs._step.inputs
+        )
         blank_sides = (
             left if how in ("right", "outer") else None,
             right if how in ("left", "outer") else None,
         )
-        pairs._step = replace(pairs._step, blank_sides=blank_sides)
+        pairs._step = replace(pairs._step, inputs=(left, right), blank_sides=blank_sides)
         merged = pairs._apply(f"merge of {name}", plan.MapItems(MergeRows.for_keys(*keys)))
         merged._step = replace(merged._step, is_part=True)
         return merged

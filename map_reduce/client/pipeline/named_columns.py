@@ -14,6 +14,10 @@ from map_reduce.execution.pipeline import plan
 
 OpenSource = Callable[[Any], PipelineSource]
 
+ANY_COLUMN = "\0"
+"""A key for steps that take rows even if they name no column. No text has this name, so a file is
+a table only if its ending or its format says so, and other text stays lines."""
+
 _DEPTH_MAX = 100
 """Steps are not followed further back than this, since a loop can add thousands."""
 

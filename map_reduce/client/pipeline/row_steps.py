@@ -22,7 +22,7 @@ from map_reduce.client.pipeline.arguments import (
     find_user_line,
     name_call,
 )
-from map_reduce.client.pipeline.named_columns import OpenSource, as_rows
+from map_reduce.client.pipeline.named_columns import ANY_COLUMN, OpenSource, as_rows
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.rows import ValueSource
@@ -46,7 +46,7 @@ def select(
         raise ConfigError('select needs at least one column, as in select("a", c=function)')
     all_names = _check_unique("select", (*names, *columns))
     sources = (*names, *(_check_source("select", *column) for column in columns.items()))
-    last = as_rows(last, sources, open_source)
+    last = as_rows(last, (*sources, ANY_COLUMN), open_source)
     return _map(name_call("select", all_names), last, rows.SelectColumns(all_names, sources))
 
 
@@ -57,7 +57,7 @@ def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource
     names = tuple(columns)
     sources = tuple(_check_source("assign", *one, takes_position=False) for one in columns.items())
     read = tuple(source for at, source in enumerate(sources) if source not in names[:at])
-    last = as_rows(last, read, open_source)
+    last = as_rows(last, (*read, ANY_COLUMN), open_source)
     return _map(name_call("assign", names), last, rows.AssignColumns(names, sources))
 
 
@@ -73,7 +73,7 @@ def aggregate(
     figures = tuple(_check_figure(name, figure, sources) for name, figure in given.items())
 
     name, place = name_call("aggregate", key_names or None), find_user_line()
-    last = as_rows(last, (*_as_tuple(key), *sources), open_source)
+    last = as_rows(last, (*_as_tuple(key), *sources, ANY_COLUMN), open_source)
     last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
     if key == ():
         source = open_source([((), NO_ROW)])
