@@ -307,7 +307,10 @@ class Actions(Generic[T_co]):
             reuse = ["only a run can tell what is reused, because of limit() or persist()"]
         elif options.cache:
             reuse = self._runner.forecast_reuse(planned, options)
-        return explain.describe_plan(planned, reuse)
+        from map_reduce.client.pipeline.later_steps import with_later_steps
+
+        fused = with_later_steps(planned.plan, options)
+        return explain.describe_plan(planned._replace(plan=fused), reuse)
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""

@@ -48,7 +48,7 @@ def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
     lines = []
     for number, stage in enumerate(stages, 1):
         inputs = [feed.input for feed in stage.feeds]
-        condition = inputs[0].unless_broadcast
+        condition = min(read.unless_broadcast for read in inputs)
         skipped = f", skipped if stage {condition} is broadcast" if condition else ""
         lines.append(f"stage {number}{skipped}")
         for feed in stage.feeds:
@@ -56,6 +56,8 @@ def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
         is_broadcast = any(number in feed.input.broadcasts for s in stages for feed in s.feeds)
         broadcast = "; broadcast if it fits in the memory of each worker" if is_broadcast else ""
         lines.append(f"  {_describe_output(stage.output, number == len(stages))}{broadcast}")
+        if stage.later is not None and (shown := _list_shown(stage.later.operations)):
+            lines.append(f"    in its reduce tasks, unless slow: {', '.join(map(_name, shown))}")
     if reuse:
         lines += ["cache", *(f"  {sentence}" for sentence in reuse)]
     return PlanText("\n".join(lines))
@@ -65,10 +67,12 @@ def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
     read = feed.input
     name = f"stage {read.stage}" if read.stage else planned.sources[read.source].name
     broadcasts = " and ".join(map(str, read.broadcasts))
-    yield f"read {name}{f', if stage {broadcasts} is broadcast' if broadcasts else ''}"
+    condition = f", if stage {broadcasts} is broadcast" if broadcasts else ""
+    yield f"read {name}{condition}{''.join(f' and {number} is not' for number in read.too_large)}"
     if isinstance(source := None if read.stage else planned.sources[read.source], PipelineSource):
         yield from (f"  inferred: {types}" for types in source.inferred_types())
-    if shown := _list_shown(feed.operations):
+    later = planned.plan.stages[read.stage - 1].later if read.stage else None
+    if shown := _list_shown(feed.operations[len(later.operations) if later else 0 :]):
         yield f"  {_describe_operations(shown)}"
 
 

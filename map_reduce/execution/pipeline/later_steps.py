@@ -42,6 +42,9 @@ class Deferred(NamedTuple):
 
     item: Any
 
+    def __repr__(self) -> str:
+        return format_value(self.item)
+
 
 class ReducedItems(NamedTuple):
     """How the results of a reduce become items.

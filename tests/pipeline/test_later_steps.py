@@ -1,0 +1,111 @@
+"""The steps after a shuffle run in its reduce tasks, and rows pass through shuffles as bytes."""
+
+import os
+import pickle
+import time
+from datetime import date
+from decimal import Decimal
+
+import pytest
+
+from map_reduce import errors, reducers
+from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
+
+SHUFFLES = {
+    "distinct": lambda numbers: numbers.distinct(),
+    "sort": lambda numbers: numbers.sort(),
+    "descending": lambda numbers: numbers.sort(reverse=True),
+    "count": lambda numbers: numbers.count_by().map(lambda pair: pair[0]),
+    "join": lambda numbers: numbers.join(numbers, lambda n: n, "outer").map(lambda pair: pair[0]),
+}
+
+
+def run(pipeline):
+    """Return the items, and the progress of the stages that have run."""
+    handle = pipeline.start()
+    items = handle.result()
+    return items, [stage for stage in handle.progress.stages if stage.state != "skipped"]
+
+
+@pytest.mark.parametrize("shuffle", SHUFFLES.values(), ids=SHUFFLES)
+def test_a_shuffle_stores_only_what_the_next_steps_keep(read, shuffle):
+    items, stages = run(shuffle(read(range(1000))).filter(lambda n: n % 250 == 0))
+    assert sorted(items) == [0, 250, 500, 750]
+    assert stages[-2].items == 4
+
+
+def test_sums_are_combined_in_the_reduce_tasks_before_them(read):
+    pairs = read(range(5000)).distinct().map(lambda n: (n % 2, Decimal(1) if n == 7 else 1))
+    items, stages = run(pairs.reduce_by_key(reducers.sum))
+    assert sorted(items) == [(0, 2500), (1, 2500)]
+    assert stages[0].items < 100
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_slow_steps_are_left_to_the_next_stage_in_order_and_called_once(read, calls, reverse):
+    def work(n):
+        time.sleep(0.02)
+        return n % 3
+
+    numbers = read(range(24)).sort(reverse=reverse).filter(calls.noting("work", work))
+    items, stages = run(numbers)
+    assert items == sorted((n for n in range(24) if n % 3), reverse=reverse)
+    assert calls.count("work") == 24
+    assert len(items) < stages[-2].items < 24
+
+
+def test_the_results_of_one_item_keep_their_order_after_a_descending_sort(read):
+    digits = read([12, 34]).sort(reverse=True).flat_map(lambda n: divmod(n, 10))
+    assert digits.collect() == [3, 4, 1, 2]
+
+
+def test_items_that_nobody_stores_need_not_pickle(read):
+    files = read([1, 2]).distinct().map(lambda n: os.scandir)
+    streams = files.map(lambda scan: (letter for letter in "ab"))
+    assert streams.count() == 2
+    assert streams.map_batches(lambda batch: map(next, batch)).collect() == ["a", "a"]
+
+
+def test_iterators_in_the_results_of_a_reducer_arrive_as_lists(read):
+    pairs = read([("a", 1), ("a", 2)]).reduce_by_key(lambda key, values: (0, iter(values)))
+    assert pairs.map(lambda pair: pair[1][1][-1]).collect() == [2]
+
+
+def test_an_error_names_its_step_and_item(read):
+    with pytest.raises(ZeroDivisionError, match=r"(?s)step 2, map\(lambda\).*: 0\n") as caught:
+        read([2, 0]).distinct().map(lambda n: 1 / n).collect()
+    assert isinstance(caught.value, errors.MapError)
+
+
+def test_the_plan_shows_the_steps_where_they_run(read):
+    lines = read(["ab"]).distinct().map(str.upper).count_by().explain().splitlines()
+    assert [line.strip() for line in lines if "upper" in line] == [
+        "in its reduce tasks, unless slow: map(upper)"
+    ]
+
+
+def test_simple_rows_are_packed_and_all_items_come_back():
+    class Local:
+        pass
+
+    simple = {"day": date(2026, 1, 1), "amount": Decimal("1.50"), "note": None}
+    items = [simple, pickle.dumps(1), "text", None, {"list": [1]}, {Local: 1}, simple]
+    packed = pack_items(items)
+    assert [type(item) is bytes for item in packed[:6]] == [True, True, False, False, False, False]
+    assert unpack_items(packed) == items
+    assert pickle.loads(pickle.dumps(PackedItems(packed[:5]))) == items[:5]
+
+
+def test_a_long_text_that_rows_share_is_not_copied_for_each():
+    text = "x" * 100_000
+    assert len(pickle.dumps(pack_items([{"n": n, "text": text} for n in range(100)]))) < 300_000
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_rows_and_bytes_are_sorted_and_joined_as_they_are(read, reverse):
+    items = [{"n": 1}, pickle.dumps("trap"), {"a": 1, "b": 2}, b"abc"]
+    ordered = sorted(items, key=len, reverse=reverse)
+    assert read(items).sort(len, reverse).collect() == ordered
+    assert read(items).sort(len, reverse).map(repr).collect() == [*map(repr, ordered)]
+    pairs = read(items).join(read(items), len, "outer").sort(lambda pair: len(pair[0]), reverse)
+    assert pairs.collect() == [*zip(ordered, ordered, strict=True)]

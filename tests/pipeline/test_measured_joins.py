@@ -1,0 +1,43 @@
+"""A join broadcasts the side that is small after its steps."""
+
+import pytest
+from random_pipelines import join_lists
+
+from map_reduce.client.pipeline import planner
+from map_reduce.jobs.scheduling import stages
+
+FEW = [(number, "few") for number in (0, 1, 1, None, -1)]
+MANY = [(number // 2, "x" * 50) for number in range(2000)]
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 2000)
+    monkeypatch.setattr(planner, "NARROWED_BYTES_MIN", 0)
+
+
+def check(pipeline, expected):
+    handle = pipeline.start()
+    assert sorted(handle.result(), key=repr) == sorted(expected, key=repr)
+    assert handle.report.shuffled_bytes == 0
+
+
+@pytest.mark.parametrize("is_left", [True, False])
+def test_the_side_with_the_larger_input_is_broadcast_if_its_steps_leave_little(
+    read, calls, is_left
+):
+    few = read([*FEW, *[None] * 5000]).filter(calls.noting("filter"))
+    sides = [(few, FEW), (read(MANY), MANY)][:: 1 if is_left else -1]
+    (left, lefts), (right, rights) = sides
+    key = calls.noting("key", lambda item: item[0])
+    check(left.join(right, key), join_lists(lefts, rights, "inner"))
+    assert calls.count("filter") == len(FEW) + 5000
+    assert calls.count("key") == len(FEW) + len(MANY)
+
+
+@pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
+def test_a_small_side_that_the_join_keeps_narrows_the_large_one(read, calls, how):
+    lefts, rights = (MANY, FEW) if how == "right" else (FEW, MANY)
+    key = calls.noting("key", lambda item: item[0])
+    check(read(lefts).join(read(rights), key, how), join_lists(lefts, rights, how))
+    assert calls.count("key") == len(FEW) + len(MANY)
