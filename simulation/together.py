@@ -46,8 +46,9 @@ from map_reduce.ring.lookup import lookup
 from map_reduce.server.handlers import record_handlers
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
-from map_reduce.testing.virtual_cluster.node import SimulatedJobService
+from map_reduce.testing.virtual_cluster.node import SimulatedFetcher, SimulatedJobService
 from map_reduce.testing.virtual_cluster.plan import JobPlan, PlanEvent
+from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
     Host,
@@ -139,7 +140,15 @@ class WholeNode(BlockProcess):
             rng=random.Random(draws.below(1 << 30)),
         )
         self.jobs = SimulatedJobService(
-            world.cluster, self, self.driver, draws, SLOTS, self.nodes, self.store
+            world.cluster,
+            self,
+            self.driver,
+            draws,
+            SLOTS,
+            self.nodes,
+            self.store,
+            None,
+            world.fetcher,
         )
         world.begin(self, self._repair_records())
         world.begin(self, self._follow_ring())
@@ -231,6 +240,7 @@ class WholeWorld(BlockWorld):
         self.pace = msgspec.structs.replace(self.pace, bytes_per_s_max=1e6)
         self.piece_bytes = 1 << 20
         self.cluster = cluster
+        self.fetcher = SimulatedFetcher()
         cluster.world = self
 
     def new_process(self, number: int, incarnation: int) -> WholeNode:
@@ -244,21 +254,20 @@ class WholeWorld(BlockWorld):
 class WholeRun(BlockRun):
     """One running plan."""
 
-    def __init__(self, plan: BlockPlan, readable: bool) -> None:
+    def __init__(self, plan: BlockPlan, readable: bool, work: SimulatedWork | None = None) -> None:
         draws = RandomStream(plan.seed, "one job")
         splits, heavy, mixed = draws.within(1, 20), draws.chance(0.5), draws.chance(0.25)
         self._job = JobPlan(
             plan.seed, False, plan.nodes, SLOTS, splits, True, 0.0, 0.0, (), mixed, heavy
         )
-        self._work = SyntheticWork()
+        self._work = work or SyntheticWork()
         self._cluster = CheckedCluster(cast("Any", None), self._work, heavy=heavy, backups=True)
         super().__init__(plan, WholeWorld(plan, self._cluster, readable=readable))
         self.world: WholeWorld
-        self.world.settle(plan.nodes)
-        client = Host(self.world)
-        self.world.at(SECOND_US, None, self.world.resume, client, self._submit())
 
     def carry_out(self) -> Verdict:
+        self.world.settle(self._plan.nodes)
+        self.world.at(SECOND_US, None, self.world.resume, Host(self.world), self._submit())
         outcome = super().carry_out()
         outcome.work["attempts"] = len(self._cluster.runs)
         outcome.work["takeovers"] = self._cluster.takeovers

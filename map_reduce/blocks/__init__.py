@@ -23,6 +23,9 @@ from there to the group. Only one member decides for each arc, so a missing copy
 joiner owns an arc but has no blocks of it: the first rule fills it. Until then, the previous owner
 still has the blocks, and readers continue to it.
 
+An *intermediate* block has data between two stages of a job. It needs only three of the five
+members, and any three will do. The rules are the same, but they stop copying it at that number.
+
 Comparing costs little if nothing is wrong: two members exchange one digest for an arc, and split
 the arc only if it differs (Cates, "Robust and efficient data management for a distributed hash
 table", MIT, 2003: Merkle trees over key ranges). There is no tree here: an arc's digest is the

@@ -7,6 +7,7 @@ The owner of the arc makes the plan::
          (    its arc     ]                              sends each one the blocks still missing
 
 A block that several members lack is fetched once and sent once to each: no byte moves needlessly.
+An intermediate block moves only if too few members have it, and only until enough do.
 
 **Two members find their differences by digests.** The asker sends an arc and its digest there. The
 other member answers that its own is equal; or lists its blocks, if they are few; or cuts the arc
@@ -44,7 +45,7 @@ from map_reduce.messages.identifiers import (
     Member,
     identifier_of,
 )
-from map_reduce.ring.placement import replica_group
+from map_reduce.ring.placement import intermediate_copies, replica_group
 from map_reduce.transport import Ask, Procedure
 
 LISTED_MAX = 256
@@ -64,10 +65,16 @@ class PlannedFetch(NamedTuple):
 
 
 class PlannedSend(NamedTuple):
-    """A block to offer to a member."""
+    """A block to offer to a member or, if that fails, to the next of ``substitutes``."""
 
     ref: BlockRef
     peer: Member
+    substitutes: tuple[Member, ...] = ()
+
+
+def plan_sends(ref: BlockRef, lacking: Sequence[Member], count: int) -> list[PlannedSend]:
+    """Plan ``count`` more copies of a block, on the first members of ``lacking`` that take it."""
+    return [PlannedSend(ref, peer, tuple(lacking[count:])) for peer in lacking[: max(0, count)]]
 
 
 class ArcPlan(NamedTuple):
@@ -99,14 +106,16 @@ def plan_arc(
     arc = Arc(predecessor.identifier, me.identifier)
     differences: dict[Member, ArcDifference] = {}
     problems = []
-    for peer in replica_group((me, *successors), replicas):
+    group = replica_group((me, *successors), replicas)
+    for peer in group:
         if peer == me:
             continue
         try:
             differences[peer] = yield from compare_arc(peer, arc, inventory)
         except ClusterError as error:
             problems.append(str(error))
-    return _plan(differences, deletions, tuple(problems))
+    plan = _plan(differences, deletions, tuple(problems))
+    return _limit_intermediate(plan, len(differences), intermediate_copies(len(group)))
 
 
 def _plan(
@@ -129,6 +138,28 @@ def _plan(
         sends += [PlannedSend(ref, peer) for ref in sources if ref.name not in remote_names]
     fetches = tuple(PlannedFetch(ref, tuple(peers)) for ref, peers in sources.items())
     return ArcPlan(tuple(notices), fetches, tuple(sends), problems)
+
+
+def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
+    """Leave out the transfers that would give an intermediate block more than ``wanted`` copies.
+    ``peers``: how many other members have answered."""
+    fetches = tuple(
+        fetch
+        for fetch in plan.fetches
+        if not names.is_intermediate(fetch.ref.name) or len(fetch.sources) < wanted
+    )
+    complete = {fetch.ref for fetch in plan.fetches} - {fetch.ref for fetch in fetches}
+    sends = []
+    lacking: dict[BlockRef, list[Member]] = {}
+    for send in plan.sends:
+        if not names.is_intermediate(send.ref.name):
+            sends.append(send)
+        elif send.ref not in complete:
+            lacking.setdefault(send.ref, []).append(send.peer)
+    for ref, members in lacking.items():
+        holders = 1 + peers - len(members)
+        sends += plan_sends(ref, members, wanted - holders)
+    return plan._replace(fetches=fetches, sends=tuple(sends))
 
 
 class ArcDifference(NamedTuple):

@@ -17,6 +17,9 @@ blocks they lack::
 A group confirms nothing if it is not full, because its owner's list is incomplete, or if one of
 its members does not answer.
 
+An intermediate block needs only some members of its group (``copies_wanted``). For it, these
+members take the place of the whole group, here and below.
+
 While members disagree about the ring, two members can each rely on the other's copy, and with a
 few more of them, no copy would be left. So a member first marks the blocks that it wants to
 delete as *surplus*, and only then asks. A member that is asked reports its own marked blocks,
@@ -30,11 +33,11 @@ processes.)
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from map_reduce.blocks.anti_entropy import PlannedSend
+from map_reduce.blocks.anti_entropy import PlannedSend, plan_sends
 from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import ClusterError, ProtocolError, Refused
@@ -50,7 +53,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member, in_arc
 from map_reduce.ring.lookup import lookup
-from map_reduce.ring.placement import replica_group
+from map_reduce.ring.placement import copies_wanted, replica_group
 from map_reduce.transport import Ask, Procedure
 
 ASKED_MAX = 256
@@ -173,19 +176,23 @@ def plan_strays(
         group = replica_group(line, replicas)
         if me in group:
             continue
-        confirmed = set(refs) if len(group) == replicas else set()
-        surplus.update(ref.name for ref in confirmed)
+        marked = refs if len(group) == replicas else ()
+        surplus.update(ref.name for ref in marked)
+        copies: Counter[BlockRef] = Counter()
+        owner_lacks: frozenset[BlockRef] = frozenset()
         for peer in group:
             try:
                 missing = yield from query_missing(peer, refs)
             except ClusterError as error:
                 problems.append(str(error))
-                confirmed.clear()
                 continue
             ended.update(dict.fromkeys(missing.ended))
-            confirmed -= missing.without_valid_copy
+            copies.update(set(refs) - missing.without_valid_copy)
             if peer == group[0]:
-                sends += [PlannedSend(ref, peer) for ref in refs if ref in missing.refs]
+                owner_lacks = missing.refs
+        confirmed = {ref for ref in marked if copies[ref] >= copies_wanted(ref.name, replicas)}
+        offered = owner_lacks - confirmed
+        sends += [PlannedSend(ref, group[0]) for ref in refs if ref in offered]
         discards += [ref for ref in refs if ref in confirmed]
         surplus.difference_update(ref.name for ref in refs if ref not in confirmed)
         if len(confirmed) < len(refs):
@@ -204,7 +211,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
     problems: list[str] = []
     for refs, line in (yield from _holdings(me, inventory, problems)):
         holders = dict.fromkeys(refs, 0)
-        lacking: list[PlannedSend] = []
+        lacking: dict[BlockRef, list[Member]] = {ref: [] for ref in refs}
         answered = 0
         others = [member for member in line if member != me]
         if not others:
@@ -221,10 +228,14 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
             answered += 1
             waiting_helps = True
             ended.update(dict.fromkeys(missing.ended))
-            lacking += [PlannedSend(ref, peer) for ref in refs if ref in missing.refs]
+            for ref in missing.refs:
+                lacking[ref].append(peer)
+            invalid = missing.without_valid_copy
             for ref in refs:
-                holders[ref] += ref not in missing.without_valid_copy
-        ranked += [(holders[send.ref], send) for send in lacking]
+                holders[ref] += ref not in invalid
+        for ref, held in holders.items():
+            planned = plan_sends(ref, lacking[ref], copies_wanted(ref.name, answered) - held)
+            ranked += [(held, send) for send in planned]
     ranked.sort(key=lambda entry: entry[0])
     sends = tuple(send for _, send in ranked)
     return HandoffPlan(tuple(ended), sends, tuple(problems), waiting_helps=waiting_helps)

@@ -8,6 +8,7 @@ Every member is asked once for the number, the bytes and the digest of its block
 Blocks are listed and counted one by one only if the members of a replica group differ, and at most
 ``COUNTED_MAX`` in total. Beyond that, the numbers alone give a minimum of missing copies. So a
 healthy ring costs one request for each member (and each ``ARCS_MAX`` arcs), however much it holds.
+Members also differ while a pipeline has intermediate blocks, which only some of them hold.
 The result can be slightly out of date, since blocks come and go.
 """
 
@@ -31,11 +32,12 @@ from map_reduce.messages import (
     Message,
     No,
     identifier_bytes,
+    names,
 )
 from map_reduce.messages.identifiers import (
     Member,
 )
-from map_reduce.ring.placement import replica_group
+from map_reduce.ring.placement import copies_wanted, replica_group
 from map_reduce.transport import Ask, Procedure
 
 ARCS_MAX = 256
@@ -89,7 +91,9 @@ def answer_summaries(inventory: Inventory, message: GetArcs) -> Message:
 
 def _summary(inventory: Inventory, arc: Arc) -> ArcSummary:
     refs = inventory.refs(arc)
-    return ArcSummary(len(refs), sum(ref.size_bytes for ref in refs), inventory.digest(arc))
+    size_bytes = sum(ref.size_bytes for ref in refs)
+    intermediate = sum(names.is_intermediate(ref.name) for ref in refs)
+    return ArcSummary(len(refs), size_bytes, inventory.digest(arc), intermediate)
 
 
 def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure[BlocksHealth]:
@@ -151,10 +155,11 @@ def _is_fully_replicated(group: Sequence[Member], summaries: Mapping[Member, Arc
 
 def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> int:
     """Return a minimum of the blocks with too few copies: the largest count of any member less the
-    smallest count in the group."""
-    most = max((summary.blocks for summary in summaries.values()), default=0)
-    least = min(summaries[member].blocks if member in summaries else 0 for member in group)
-    return most - least
+    smallest count in the group. Numbers say nothing about the copies of intermediate blocks."""
+    counts = {
+        member: summary.blocks - summary.intermediate for member, summary in summaries.items()
+    }
+    return max(counts.values(), default=0) - min(counts.get(member, 0) for member in group)
 
 
 def _count(
@@ -171,5 +176,5 @@ def _count(
         sizes.update((ref.name, ref.size_bytes) for ref in refs)
         if member in group:
             copies.update(ref.name for ref in refs)
-    short = sum(copies[name] < len(group) for name in sizes)
+    short = sum(copies[name] < copies_wanted(name, len(group)) for name in sizes)
     return len(sizes), sum(sizes.values()), short

@@ -244,6 +244,13 @@ class RepairPlanner:
                 except ClusterError as error:
                     silent.add(peer)
                     problems.append(str(error))
+        others = [
+            PlannedSend(ref, substitutes[0], substitutes[1:])
+            for ref, peer, substitutes in sends
+            if substitutes and peer in silent
+        ]
+        if others:
+            problems += yield from self._send(others)
         return problems
 
     def _send_to(self, peer: Member, refs: Sequence[BlockRef]) -> BlockProcedure[None]:

@@ -18,6 +18,10 @@ All members of the group are tried, one after another. A member answers once it 
 digest and has the block on its disk. Repair brings the block to the others. So one copy of an
 acknowledged block survives the loss of any two nodes. A block that was not acknowledged can still
 be on a few nodes, and repair can spread it, so its name must not be used for other bytes.
+
+An *intermediate* block, which only later stages of its job read, is on any three of the five.
+Storing ends as soon as they have it. The node that made the block is one of them if it is in the
+group.
 """
 
 from __future__ import annotations
@@ -52,13 +56,14 @@ from map_reduce.messages import (
     Ping,
     Pong,
     PutPiece,
+    names,
 )
 from map_reduce.messages.identifiers import (
     PIECE_BYTES,
     Member,
     new_digest,
 )
-from map_reduce.ring.placement import majority, replica_group
+from map_reduce.ring.placement import intermediate_copies, majority, replica_group
 from map_reduce.transport.effects import Ask, refusal
 
 
@@ -244,9 +249,12 @@ def store(
             begins the job: this one, if possible.
 
     Raises:
-        Unreachable: no majority of the group stored the block; the text names each answer.
+        Unreachable: too few members of the group stored the block; the text has each answer.
     """
     group = replica_group(line, replicas)
+    if names.is_intermediate(ref.name):
+        in_order = sorted(group, key=lambda member: member in silent)
+        return StoreResult(group, (yield from _store_intermediate(ref, in_order, me, piece_bytes)))
     holders: list[Member] = []
     problems = []
     own = [member for member in group if member == me]
@@ -272,11 +280,45 @@ def store(
             if len(holders) == 1:
                 yield NotifyFirstCopy(ref, member)
     if not is_acknowledged(group, holders):
-        raise Unreachable(
-            f"block {ref.name} could be stored on only {len(holders)} of {len(group)} nodes: "
-            f"{'; '.join(problems)}"
-        )
+        raise _too_few_copies(ref, holders, group, problems)
     return StoreResult(group, tuple(holders))
+
+
+def _store_intermediate(
+    ref: BlockRef, group: Sequence[Member], me: Member | None, piece_bytes: int
+) -> BlockProcedure[tuple[Member, ...]]:
+    """Try one member after another until enough have the block, and return these."""
+    wanted = intermediate_copies(len(group))
+    holders: list[Member] = []
+    problems = []
+    own = [member for member in group if member == me]
+    others = [member for member in group if member != me]
+    while len(holders) < wanted:
+        try:
+            if own and len(holders) == wanted - 1:  # adopting takes the bytes away
+                member = own.pop()
+                yield AdoptBlock(ref)
+            elif others:
+                member = others.pop(0)
+                yield from send(ref, member, piece_bytes=piece_bytes)
+            else:
+                break
+        except ClusterError as error:
+            problems.append(str(error))
+        else:
+            holders.append(member)
+    if len(holders) < wanted:
+        raise _too_few_copies(ref, holders, group, problems)
+    return tuple(holders)
+
+
+def _too_few_copies(
+    ref: BlockRef, holders: Sequence[Member], group: Sequence[Member], problems: Sequence[str]
+) -> Unreachable:
+    return Unreachable(
+        f"block {ref.name} could be stored on only {len(holders)} of {len(group)} nodes: "
+        f"{'; '.join(problems)}"
+    )
 
 
 def is_acknowledged(group: Sequence[Member], holders: Sequence[Member]) -> bool:

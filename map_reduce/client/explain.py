@@ -23,6 +23,7 @@ from map_reduce.job import Job
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread
+from map_reduce.ring.placement import intermediate_copies
 
 SAMPLED_S_MIN = 0.5
 """If workers were sampled for less time, no share is shown, because it would be a guess."""
@@ -98,7 +99,8 @@ class JobReport(msgspec.Struct, frozen=True):
         """``replicas``: how many copies of a block the cluster keeps if it has enough nodes."""
         progress, figures = job.progress, job.figures
         time_s = progress.elapsed_s if time_s is None else time_s
-        copies = min(replicas, figures.nodes)
+        copies = max(1, min(replicas, figures.nodes))
+        saved_bytes = figures.intermediate_bytes * (copies - intermediate_copies(copies))
         return cls(
             job_id=job.job_id,
             name=job.name,
@@ -111,7 +113,7 @@ class JobReport(msgspec.Struct, frozen=True):
             shuffled_bytes=figures.shuffled_bytes,
             spilled_bytes=figures.spilled_bytes,
             stored_bytes=figures.stored_bytes,
-            replicated_bytes=figures.stored_bytes * max(0, copies - 1),
+            replicated_bytes=figures.stored_bytes * (copies - 1) - saved_bytes,
             tasks=progress.map_tasks_total + progress.reduce_tasks_total,
             attempts=figures.attempts,
             repeated=figures.repeated,

@@ -130,6 +130,7 @@ class ArcSummary(msgspec.Struct, frozen=True, array_like=True):
     blocks: int
     size_bytes: int
     digest: bytes  # as in CompareArc: equal if the blocks are
+    intermediate: int = 0  # of the blocks, those that not every member of the group needs
 
 
 class ArcSummaries(Response, frozen=True):

@@ -83,6 +83,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     calls_reused: int = 0  # and how many of their results were in it
     calls_started: int = 0  # of functions with a concurrency, a rate or retries
     calls_retried: int = 0
+    intermediate_bytes: int = 0  # of stored_bytes, data between stages, which has fewer copies
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

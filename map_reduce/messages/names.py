@@ -17,6 +17,8 @@ _JOB_ID = re.compile(r"[0-9a-f]{64}")
 _CHECK_ID = re.compile(r"check-[0-9a-f]{64}-[0-9]{1,9}")
 _BLOCK = re.compile(r"[0-9a-f]{64}(/[0-9a-z/.~-]{1,64})?")
 
+_INTERMEDIATE = ".inter"
+
 _CACHE_PREFIX = "cace" * 4
 """Begins the id of each group of cache entries. The id of a job, a digest, never does."""
 
@@ -69,6 +71,11 @@ def is_replicated(name: str) -> bool:
     return not name.startswith(f"{job_of(name)}/map/")
 
 
+def is_intermediate(name: str) -> bool:
+    """Whether only later stages of its job read the block, so that it has fewer copies."""
+    return _INTERMEDIATE in name and name.startswith(f"{job_of(name)}/result/")
+
+
 def is_temporary(name: str) -> bool:
     """Whether the block is deleted as soon as its job has ended."""
     return name.startswith(temporary_prefixes(job_of(name)))
@@ -118,8 +125,10 @@ def journals(attempt: AttemptId) -> str:
     return f"{attempt.job_id}/calls/{attempt.stage}-{attempt.task}/"
 
 
-def result(attempt: AttemptId, choice: int = 0) -> str:
-    return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}", choice)
+def result(attempt: AttemptId, choice: int = 0, *, intermediate: bool = False) -> str:
+    """``intermediate``: the attempt's stage is not the last of its job."""
+    mark = _INTERMEDIATE if intermediate else ""
+    return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:
@@ -129,7 +138,7 @@ def result_parts(job_id: str, epoch: int) -> str:
 
 def sample(attempt: AttemptId) -> str:
     """The sample of the keys in an attempt's result."""
-    return f"{result(attempt)}.sample"
+    return f"{result(attempt, intermediate=True)}.sample"
 
 
 def bad_records(attempt: AttemptId) -> str:

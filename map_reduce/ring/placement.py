@@ -25,6 +25,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 
+from map_reduce.messages import names
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 
 CHOICES = 4
@@ -75,6 +76,19 @@ def replica_group(route: Sequence[Member], replicas: int) -> tuple[Member, ...]:
     group = {member.address: member for member in reversed(route)}
     distinct = [member for member in route if group[member.address] is member]
     return tuple(distinct[:replicas])
+
+
+def copies_wanted(name: str, members: int) -> int:
+    """How many members of a replica group of this size must hold the block."""
+    return intermediate_copies(members) if names.is_intermediate(name) else members
+
+
+def intermediate_copies(members: int) -> int:
+    """The copies of data between stages: one more than a job's record can lose members.
+
+    Of two members both have a copy, because a job outlives the one that does not keep its record.
+    """
+    return min(members, max(2, (members + 1) // 2))
 
 
 def majority(members: int) -> int:

@@ -69,7 +69,9 @@ def block_handlers(
             whole = yield UseDisk(put)
         except (MapReduceError, OSError) as error:  # damaged data, or the disk is full
             return No(f"piece not stored: {error}")
-        if whole and message.begins:
+        if repair.deletions.of(message.ref.name) is not None:  # deleted while it was written
+            store.discard(message.ref.name)
+        elif whole and message.begins:
             submit(names.job_of(message.ref.name), message.ref)
         return PieceStored(whole)
 

@@ -14,6 +14,9 @@ and, within a bounded time after the last event:
 
     every block is on exactly its replica group; a block of an ended job is nowhere, if at least
     one member of its group knows of the end; every acknowledged block can be read
+
+For an intermediate block, the numbers in ``INTERMEDIATE_COPIES`` take the place of the majority and
+of the whole group. It can be on more members of its group, but on no others.
 """
 
 from __future__ import annotations
@@ -29,6 +32,13 @@ from map_reduce.ring.member import RingMember
 from map_reduce.ring.placement import majority
 from simulation.blocks.disk import Disk
 from simulation.verdict import Violation
+
+INTERMEDIATE_COPIES = {0: 0, 1: 1, 2: 2, 3: 2, 4: 2, 5: 3}
+"""By the size of the group. Three or four nodes must survive one loss, and five nodes two."""
+
+
+def _all_copies(name: str, members: int) -> int:
+    return INTERMEDIATE_COPIES[members] if names.is_intermediate(name) else members
 
 
 class JudgedHolder(Protocol):
@@ -105,9 +115,10 @@ class BlockJudge:
         history.acknowledged = True
         history.floor = history.losses + len(history.sound)
         copies = len(history.sound) + history.taken
+        members = len(stored.group)
         self.require(
-            self.over(name) or copies >= majority(len(stored.group)),
-            f"D2: {name} was acknowledged, and {copies} of {len(stored.group)} have it",
+            self.over(name) or copies >= min(majority(members), _all_copies(name, members)),
+            f"D2: {name} was acknowledged, and {copies} of {members} have it",
         )
         self._check_left(history)
 
@@ -139,7 +150,7 @@ class BlockJudge:
             return
         self.require(file.sound, f"D4: n{number} keeps other bytes than those of {name}")
         history.sound.add(number)
-        full = min(self._world.replicas, len(self._world.nodes()))
+        full = _all_copies(name, min(self._world.replicas, len(self._world.nodes())))
         if len(history.sound) >= full:
             history.losses = 0
             history.floor = len(history.sound)
@@ -203,7 +214,7 @@ class BlockJudge:
                 others.add(other)
         others.discard(number)
         self.require(
-            len(others) >= world.replicas,
+            len(others) >= _all_copies(name, world.replicas),
             f"D3: n{number} deletes {name}, and only {len(others)} others have it",
         )
 
@@ -238,7 +249,7 @@ class BlockJudge:
                     wrong += [f"{p.ring.me} has {name} of an ended job" for p in holders]
                 else:
                     self.came_back += bool(holders)
-            elif holders and {p.number for p in holders} != {p.number for p in group}:
+            elif holders and not _is_in_place(name, holders, group):
                 have, should = _host_names(holders), _host_names(group)
                 wrong.append(f"{name} is on {have}, not on {should}")
             elif any(not p.disk.files[name].sound for p in holders):
@@ -254,6 +265,11 @@ class BlockJudge:
             for name, history in self.histories.items()
             if history.acknowledged and history.sound and not self.over(name)
         ]
+
+
+def _is_in_place(name: str, holders: Sequence[JudgedHolder], group: Sequence[JudgedHolder]) -> bool:
+    have, members = ({process.number for process in each} for each in (holders, group))
+    return have <= members and len(have) >= _all_copies(name, len(members))
 
 
 def _host_names(processes: Sequence[JudgedHolder]) -> str:

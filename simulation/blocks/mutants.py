@@ -28,6 +28,7 @@ from map_reduce.messages import (
     NoBlock,
     Piece,
     WhichMissing,
+    names,
 )
 from map_reduce.messages.identifiers import Member, identifier_of
 from map_reduce.ring.lookup import lookup
@@ -52,6 +53,15 @@ def store_once(
             continue
         return StoreResult(group, (member,))
     raise Unreachable("nobody takes it")
+
+
+def store_one_too_few(
+    ref: BlockRef, line: Sequence[Member], *, replicas: int, **how: Any
+) -> BlockProcedure[StoreResult]:
+    """Acknowledges an intermediate block with two copies, where it needs three."""
+    fewer = min(replicas, 4) if names.is_intermediate(ref.name) else replicas
+    stored = yield from store(ref, line, replicas=fewer, **how)
+    return stored._replace(group=replica_group(line, replicas))
 
 
 def read_unchecked(
@@ -179,6 +189,7 @@ UNMUTATED = BlockMutant()
 
 MUTANTS = {
     "acknowledge-one-copy": BlockMutant(store=store_once),
+    "one-intermediate-copy-too-few": BlockMutant(store=store_one_too_few),
     "acknowledge-before-keeping": BlockMutant(keeps_first=False),
     "read-unchecked": BlockMutant(read=read_unchecked),
     "keep-unchecked": BlockMutant(checks=False),

@@ -287,13 +287,13 @@ class BlockRun:
 
 
 def draw_block(seed: int, number: int, own: bool) -> tuple[BlockRef, bytes]:
-    """The block with this number: an input of its job, or a result."""
+    """The block with this number: an input of its job, a result, or an intermediate result."""
     draws = RandomStream(seed, f"block {number}")
     content = bytes(draws.below(256) for _ in range(draws.within(0, BLOCK_BYTES_MAX)))
     job_id = f"job{number % JOBS}"
     name = names.input_block(job_id, number)
     if own:
-        name = names.result(AttemptId(job_id, "reduce", number, 0))
+        name = names.result(AttemptId(job_id, "reduce", number, 0), intermediate=number % 3 > 0)
     return BlockRef(name, len(content), digest_of(content)), content
 
 

@@ -153,7 +153,7 @@ class World:
             self.end_job(peer, ended)
         for ref, sources in plan.fetches:
             self.copy(ref, sources[0], member)
-        for ref, peer in plan.sends:
+        for ref, peer, _ in plan.sends:
             self.offer(ref, member, peer)
         return bool(plan.tell or plan.fetches or plan.sends or plan.problems)
 
@@ -181,7 +181,7 @@ class World:
             self.shortest.append(len(self.holders(ref) & self.group(ref) - {member}))
             self.held[member].discard(ref)
         self.surplus[member].clear()
-        for ref, peer in plan.sends:
+        for ref, peer, _ in plan.sends:
             self.offer(ref, member, peer)
         return bool(plan.ended or plan.discards or plan.sends or plan.problems)
 
@@ -190,7 +190,7 @@ class World:
         plan = self.perform(plan_leave(member, self.inventory(member), replicas=self.replicas))
         for ended in plan.ended:
             self.end_job(member, ended)
-        for ref, peer in plan.sends:
+        for ref, peer, _ in plan.sends:
             self.offer(ref, member, peer)
         self.remove(member)
 

@@ -93,7 +93,7 @@ def test_the_owner_offers_no_blocks_that_a_peer_has_or_that_were_deleted():
         )
     )
     assert plan.fetches == ((theirs, (second, third)),)
-    sends = {(ref, peer) for ref, peer in plan.sends}
+    sends = {(ref, peer) for ref, peer, _ in plan.sends}
     fourth = world.ring[3]
     assert sends == {(mine, third), (mine, fourth), (theirs, fourth)}
 
@@ -104,7 +104,7 @@ def test_a_stray_is_offered_to_its_owner_alone():
     stray = next(member for member in world.ring if member not in world.group(ref))
     world.held[stray].add(ref)
     owner = world.owner(identifier_of(ref.name))
-    assert stray_plan(world, stray).sends == ((ref, owner),)
+    assert stray_plan(world, stray).sends == ((ref, owner, ()),)
     world.held[owner].add(ref)
     plan = stray_plan(world, stray)
     assert plan.sends == plan.discards == ()

@@ -20,8 +20,6 @@ from map_reduce.testing.chaos_records import SETTINGS
 pytestmark = pytest.mark.long
 
 WAIT_S = 60
-DELETION_S_MAX = 100
-"""A node can miss the deletion of a block. It then deletes it by itself, after about a minute."""
 
 NUMBERS = range(400)
 NAMES = [(key, f"name {key}") for key in range(10)]
@@ -223,7 +221,7 @@ def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
     assert (phases[0], phases.count("cancelled"), phases[-1]) == ("done", 1, "waiting")
     eventually(lambda: stored(cluster, "slots_busy") == 0)
     handle.release()
-    eventually(lambda: stored(cluster, "blocks") == 0, DELETION_S_MAX)
+    eventually(lambda: stored(cluster, "blocks") == 0)
 
 
 def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
@@ -250,7 +248,7 @@ def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, 
         .map(lambda pair: obsolete.hold() or pair)
         .start()
     )
-    copies_bytes = 3 * len(NUMBERS) * 5000
+    copies_bytes = 2 * len(NUMBERS) * 5000
     needed.await_workers()
     eventually(lambda: copies_bytes <= stored(cluster, "block_bytes") < 1.2 * copies_bytes)
     needed.open()
@@ -258,7 +256,7 @@ def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, 
     eventually(lambda: stored(cluster, "block_bytes") < 0.1 * copies_bytes)
     obsolete.open()
     assert handle.result(WAIT_S) == [(5000, 400)]
-    eventually(lambda: stored(cluster, "blocks") == 0, DELETION_S_MAX)
+    eventually(lambda: stored(cluster, "blocks") == 0)
 
 
 def test_progress_does_not_go_down_from_stage_to_stage(server):

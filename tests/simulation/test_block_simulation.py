@@ -15,7 +15,7 @@ from simulation.blocks.run import run_plan
 
 pytestmark = pytest.mark.long
 
-DIGEST = "bd073adb5d30d2741483b5ea84c863c6"
+DIGEST = "a2a442e228d3cd8d94304e2f7d8d382d"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 
 SEEDS_MAX = 100

@@ -393,6 +393,9 @@ class Executor:
         _delete_files(bad_records)
         with self._lock:
             self._state.ended(order, outcome)
+            was_stopped = order.attempt not in self._state.orders
+        if was_stopped:  # the job's blocks may have been deleted just before these came
+            self._outputs.discard(outcome)
         self._totals.attempt_ended(order.attempt.phase, outcome)
         self._reporter.report_ends([order])
 

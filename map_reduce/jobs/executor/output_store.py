@@ -2,6 +2,7 @@
 
 This node serves a map output itself. A large result is stored in its replica group, and a small one
 travels inline with the report. In a stage without a shuffle, the output of a map task is a result.
+The results of all stages but the last are intermediate blocks, which have fewer copies.
 """
 
 from __future__ import annotations
@@ -78,12 +79,12 @@ class OutputStore:
         if isinstance(outcome, ReduceOutput):
             part = outcome.part
             if part.ref is not None and isinstance(output, Path):
-                part = yield from self._put_file(attempt, part, output)
+                part = yield from self._put_file(order, part, output)
             elif isinstance(order.work, ReduceWork):
-                part = yield from _put_inline(names.result(attempt), part, INLINE_RESULT_BYTES_MAX)
+                part = yield from _put_inline(_result_name(order), part, INLINE_RESULT_BYTES_MAX)
             return msgspec.structs.replace(outcome, part=part)
         if isinstance(outcome, MapOutput) and outcome.kept is not None:
-            kept = yield from self._put_kept(attempt, outcome.kept, output)
+            kept = yield from self._put_kept(order, outcome.kept, output)
             return msgspec.structs.replace(outcome, kept=kept)
         if isinstance(outcome, MapOutput) and output is not None:
             name = names.map_output(attempt)
@@ -107,23 +108,37 @@ class OutputStore:
         return msgspec.structs.replace(outcome, tally=tally)
 
     def _put_kept(
-        self, attempt: AttemptId, kept: KeptOutput, output: OutputData
+        self, order: StartAttempt, kept: KeptOutput, output: OutputData
     ) -> Steps[KeptOutput]:
         part, sample = kept.part, kept.sample
         if isinstance(output, Path):
-            part = yield from self._put_file(attempt, part, output)
+            part = yield from self._put_file(order, part, output)
         else:
-            part = yield from _put_inline(names.result(attempt), part, KEPT_INLINE_BYTES_MAX)
+            part = yield from _put_inline(_result_name(order), part, KEPT_INLINE_BYTES_MAX)
         if sample is not None:
-            sample = yield from _put_inline(names.sample(attempt), sample, KEPT_INLINE_BYTES_MAX)
+            name = names.sample(order.attempt)
+            sample = yield from _put_inline(name, sample, KEPT_INLINE_BYTES_MAX)
         return KeptOutput(part, sample)
 
-    def _put_file(self, attempt: AttemptId, part: OutputPart, path: Path) -> Steps[OutputPart]:
+    def _put_file(self, order: StartAttempt, part: OutputPart, path: Path) -> Steps[OutputPart]:
         assert part.ref is not None
-        choices = [names.result(attempt, choice) for choice in range(CHOICES)]
+        choices = [_result_name(order, choice) for choice in range(CHOICES)]
         ref = msgspec.structs.replace(part.ref, name=self._choose_name(choices, part.size_bytes))
         yield PutFile(ref, str(path))
         return msgspec.structs.replace(part, ref=ref)
+
+    def discard(self, outcome: Outcome) -> None:
+        """Delete this node's copies of the blocks that were stored for an outcome."""
+        if isinstance(outcome, ReduceOutput):
+            parts: Sequence[OutputPart | None] = [outcome.part]
+        elif isinstance(outcome, MapOutput):
+            parts = [] if outcome.kept is None else [outcome.kept.part, outcome.kept.sample]
+            self._store.discard(outcome.name)
+        else:
+            return
+        refs = [part.ref for part in parts if part is not None]
+        for ref in filter(None, (*refs, *outcome.tally.bad_blocks)):
+            self._store.discard(ref.name)
 
     def delete_job(self, job_id: str, *, blocks: bool) -> None:
         """Delete the blocks that only a running job needs. With ``blocks``, delete all of them."""
@@ -133,6 +148,10 @@ class OutputStore:
         """Delete the blocks whose names begin like this."""
         for prefix in prefixes:
             self._store.delete_prefix(prefix)
+
+
+def _result_name(order: StartAttempt, choice: int = 0) -> str:
+    return names.result(order.attempt, choice, intermediate=order.is_intermediate)
 
 
 def _digest_file(path: Path) -> bytes:

@@ -74,6 +74,7 @@ def add_progress(
 
 def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
     """Add the figures of the current stage to those of all earlier ones."""
+    fullest = max(earlier, current, key=lambda figures: figures.stored_bytes)
     return Figures(
         cpu_s=earlier.cpu_s + current.cpu_s,
         watched_s=earlier.watched_s + current.watched_s,
@@ -83,7 +84,8 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         input_bytes=earlier.input_bytes + max(0, current.input_bytes - stored.size_bytes),
         shuffled_bytes=earlier.shuffled_bytes + current.shuffled_bytes,
         spilled_bytes=earlier.spilled_bytes + current.spilled_bytes,
-        stored_bytes=max(earlier.stored_bytes, current.stored_bytes),
+        stored_bytes=fullest.stored_bytes,
+        intermediate_bytes=fullest.intermediate_bytes,
         nodes=current.nodes,
         slots=current.slots,
         attempts=earlier.attempts + current.attempts,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.tasks import ReduceTask, Task
 from map_reduce.messages import (
+    BlockRef,
     Counts,
     Figures,
     JobSpec,
@@ -25,6 +26,7 @@ class InputFigures(NamedTuple):
     split_bytes: Spread
     stored_bytes: int
     cache: str = ""
+    intermediate_bytes: int = 0
 
     @classmethod
     def of(cls, spec: JobSpec) -> InputFigures:
@@ -33,7 +35,12 @@ class InputFigures(NamedTuple):
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
         cache = "" if spec.cache is None else spec.cache.summary
-        return cls(spread(map(get_split_bytes, spec.splits)), stored_bytes, cache)
+        return cls(
+            spread(map(get_split_bytes, spec.splits)),
+            stored_bytes,
+            cache,
+            _intermediate_bytes(refs),
+        )
 
 
 def compute_figures(
@@ -48,6 +55,7 @@ def compute_figures(
     tasks: list[Task] = [*ledger.map_tasks(), *ledger.finals[ledger.replaced :]]
     attempts, repeated = ledger.attempt_counts.total(tasks)
     reduces = [task for task in ledger.finals[ledger.replaced :] if isinstance(task, ReduceTask)]
+    results = [part.ref for part in ledger.parts() if part.ref is not None]
     return Figures(
         cpu_s=sum(count.user_s for count in counts),
         watched_s=sum(count.watched_s for count in counts),
@@ -57,7 +65,8 @@ def compute_figures(
         input_bytes=sum(count.bytes_in for count in reading),
         shuffled_bytes=sum(ledger.partition_bytes),
         spilled_bytes=sum(count.spilled_bytes for count in counts),
-        stored_bytes=input_figures.stored_bytes + _result_bytes(ledger),
+        stored_bytes=input_figures.stored_bytes + sum(ref.size_bytes for ref in results),
+        intermediate_bytes=input_figures.intermediate_bytes + _intermediate_bytes(results),
         nodes=len(nodes),
         slots=nodes.slots_total,
         attempts=attempts,
@@ -88,5 +97,5 @@ def _wall(counts: Iterable[Counts]) -> Spread:
     return spread(count.wall_s for count in counts)
 
 
-def _result_bytes(ledger: Ledger) -> int:
-    return sum(part.ref.size_bytes for part in ledger.parts() if part.ref is not None)
+def _intermediate_bytes(refs: Sequence[BlockRef]) -> int:
+    return sum(ref.size_bytes for ref in refs if names.is_intermediate(ref.name))

@@ -127,6 +127,7 @@ class SimulatedJobService:
         nodes: returns the nodes of the ring, as this host sees them.
         blocks: the specifications that this host holds.
         folder: that of the host's previous life, if any.
+        fetcher: fetches the input of attempts.
     """
 
     def __init__(
@@ -139,6 +140,7 @@ class SimulatedJobService:
         nodes: Callable[[], tuple[NodeSlots, ...]],
         blocks: SpecificationStore,
         folder: SimulatedDataFolder | None = None,
+        fetcher: SimulatedFetcher | None = None,
     ) -> None:
         assert host.sender is not None, "only a node has jobs"
         self._cluster = cluster
@@ -151,7 +153,7 @@ class SimulatedJobService:
         attempts = Executor(
             me=me,
             driver=driver,
-            fetching=lambda wanted: SimulatedFetcher(),
+            fetching=lambda wanted: fetcher or SimulatedFetcher(),
             pool=SimulatedPool(cluster, host, draws, slots),
             clock=clock,
             outputs=OutputStore(self._store, lambda names, size_bytes: names[0]),

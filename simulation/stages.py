@@ -1,0 +1,235 @@
+"""Simulate a pipeline on whole nodes that lose their disks, between and during its stages.
+
+The data between the stages is in intermediate blocks of the simulated ring, and tasks read it from
+there. The nodes that are lost are those that hold one of these blocks. Besides the rules of
+``together.py``, the judge checks:
+
+    P1  every item arrives in the result, once and in order
+    P2  no attempt of a stage begins after an attempt of a later stage has begun
+
+``python -m simulation.stages --help`` runs seeds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from map_reduce.jobs.effects import FetchBlock, Steps
+from map_reduce.jobs.executor.output_store import INLINE_RESULT_BYTES_MAX
+from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.messages import (
+    Counts,
+    InlineItems,
+    JobSpec,
+    KeptOutput,
+    MapOutput,
+    MapWork,
+    Outcome,
+    OutputPart,
+    ReduceOutput,
+    ReduceWork,
+    Split,
+    Stage,
+    StageInput,
+    StagePlan,
+    StartAttempt,
+    get_split_block,
+    names,
+)
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.records.record import Birth
+from map_reduce.testing.virtual_cluster.node import SimulatedFetcher
+from map_reduce.testing.virtual_cluster.plan import JobPlan
+from map_reduce.testing.virtual_cluster.work import make_job_spec
+from map_reduce.testing.virtual_cluster.world import (
+    SECOND_US,
+    Host,
+    RandomStream,
+    VirtualProcess,
+    silenced_log,
+)
+from map_reduce.transport.effects import Sleep
+from simulation import command
+from simulation.blocks.plan import BlockPlan
+from simulation.command import Case
+from simulation.together import REPLICAS, SLOTS, WholeRun
+from simulation.verdict import Verdict
+
+COMMAND = "python -m simulation.stages"
+
+STAGES = (
+    Stage("map", (StageInput(),)),
+    Stage("shuffle", (StageInput(stage=1),), is_map_only=False),
+    Stage("map again", (StageInput(stage=2),)),
+)
+
+SPLITS = 6
+
+REPAIR_S = 30
+"""From one loss to the next: time to notice it, and to restore blocks and records."""
+
+
+@dataclass(frozen=True)
+class LossPlan(BlockPlan):
+    """A run in which nodes are lost for good.
+
+    Attributes:
+        stage: the victims hold a part of this stage's output.
+        moment: of the first loss: "during" that stage, "between" it and the next one, or in the
+            "next" one.
+        losses: how many nodes are lost at the same instant, for each of these instants.
+    """
+
+    stage: int = 1
+    moment: str = "between"
+    losses: tuple[int, ...] = ()
+
+
+SHAPES = ((5, (2,)), (7, (2,)), (6, (1, 1, 1)), (7, (2, 2)), (4, (1, 1)), (3, (1,)))
+"""Nodes, and as many losses as they must survive."""
+
+MOMENTS = ("between", "during", "next")
+
+
+def draw_plan(seed: int) -> LossPlan:
+    """Return a run. Consecutive seeds go through all shapes and moments."""
+    nodes, losses = SHAPES[seed % len(SHAPES)]
+    moment = MOMENTS[(seed + seed // len(SHAPES)) % len(MOMENTS)]
+    stage = RandomStream(seed, "stages").within(1, len(STAGES) - 1)
+    quiet_us = (20 + REPAIR_S * len(losses)) * SECOND_US
+    return LossPlan(seed, nodes, REPLICAS, frozenset(), True, (), quiet_us, stage, moment, losses)
+
+
+class StagedWork(SimulatedFetcher):
+    """Passes numbers through the stages, in parts that are too large for a job's record.
+
+    Attributes:
+        is_held: whether tasks wait before they read a block.
+    """
+
+    def __init__(self) -> None:
+        self.blocks: dict[str, bytes] = {}
+        self.is_held = False
+        self.reading_stage = 0
+        self._shuffled: dict[str, list[int]] = {}
+
+    def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
+        splits = [InlineItems(_part([n]).inline, 1, n, False) for n in range(SPLITS)]
+        stages = StagePlan(STAGES, (SPLITS,), plan.nodes * SLOTS)
+        return replace(make_job_spec(birth, plan, splits), partitions=1, plan=stages)
+
+    def records(self, split: Split) -> int:
+        return 0
+
+    def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
+        if isinstance(order.work, MapWork) and (ref := get_split_block(order.work.split)):
+            self.reading_stage = max(self.reading_stage, order.attempt.stage)
+            while self.is_held:
+                yield Sleep(1.0)
+            self.blocks[ref.name] = yield FetchBlock(ref)
+        return (yield from super().fetch(order))
+
+    def outcome(self, order: StartAttempt, node: int) -> Outcome:
+        work = order.work
+        if isinstance(work, ReduceWork):
+            shuffled = [n for source in work.sources for n in self._shuffled[source.name]]
+            return ReduceOutput(_part([] if work.first_partition else shuffled), Counts())
+        assert isinstance(work, MapWork)
+        ref = get_split_block(work.split)
+        if isinstance(work.split, InlineItems):
+            numbers = json.loads(work.split.data)
+        else:
+            assert ref is not None
+            numbers = json.loads(self.blocks[ref.name])
+        counts = Counts(len(numbers))
+        if STAGES[order.attempt.stage - 1].is_map_only:
+            return MapOutput("", (0,), counts, kept=KeptOutput(_part(numbers)))
+        name = names.map_output(order.attempt)
+        self._shuffled[name] = numbers
+        return MapOutput(name, (100, *[0] * (work.partitions - 1)), counts)
+
+    def wrong(self, ending: JobEnd) -> str | None:
+        numbers = [number for part in ending.parts for number in json.loads(part.inline)]
+        return None if numbers == [*range(SPLITS)] else f"P1: the result is {numbers}"
+
+
+def _part(numbers: list[int]) -> OutputPart:
+    data = json.dumps(numbers).encode()
+    return OutputPart(len(numbers), data.ljust(INLINE_RESULT_BYTES_MAX + 1 if numbers else 0), None)
+
+
+class LossRun(WholeRun):
+    """One running plan."""
+
+    def __init__(self, plan: LossPlan, readable: bool) -> None:
+        self._staged = StagedWork()
+        super().__init__(plan, readable, self._staged)
+        self._losses = plan
+        self._cluster.heavy = False
+        self.world.fetcher = self._staged
+        self.world.begin(Host(self.world), self._lose_nodes())
+
+    def _lose_nodes(self) -> VirtualProcess[None]:
+        """Lose holders of one block again and again, while no task reads it."""
+        plan, world = self._losses, self.world
+        while (name := self._find_target()) is None:
+            yield Sleep(0.005)
+        self._staged.is_held = True
+        for number, count in enumerate(plan.losses):
+            yield Sleep(REPAIR_S if number else 0.0)
+            for node in sorted(world.blocks.histories[name].sound)[:count]:
+                world.tell(f"*** n{node} is lost with {name}")
+                world.end(node, disk_lost=True)
+                self._count("nodes lost")
+        self._staged.is_held = False
+
+    def _find_target(self) -> str | None:
+        """Return the last stored part of the plan's stage, if the moment has come."""
+        plan, histories = self._losses, self.world.blocks.histories
+        stored = [name for name, history in histories.items() if history.acknowledged]
+        if not stored:
+            return None
+        job_id = self._cluster.spec.job_id
+        (prefix,) = names.stage_prefixes(job_id, (), [plan.stage])
+        has_come = {
+            "during": True,
+            "between": names.stage_end(job_id, self._cluster.last_epoch, plan.stage) in stored,
+            "next": self._staged.reading_stage > plan.stage,
+        }
+        parts = [name for name in stored if name.startswith(prefix) and has_come[plan.moment]]
+        return parts[-1] if parts else None
+
+    def _after_quiet(self) -> None:
+        super()._after_quiet()
+        stages = [run.attempt.stage for run in self._cluster.runs]
+        self._require(stages == sorted(stages), f"P2: attempts began in the stages {stages}")
+
+
+def run_plan(plan: LossPlan, *, readable: bool = False) -> Verdict:
+    """Run the plan and return the judges' verdict."""
+    with silenced_log():
+        return LossRun(plan, readable).carry_out()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line; return 1 if a seed failed."""
+    description = "Run a pipeline on whole nodes that are lost. One seed decides everything."
+    flags = command.parser(COMMAND, description).parse_args(arguments)
+    return command.run_command(flags, _case)
+
+
+def _case(seed: int, flags: argparse.Namespace) -> Case[LossPlan]:
+    return Case(
+        f"{COMMAND} --seed {seed}", draw_plan(seed), partial(run_plan, readable=flags.trace)
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

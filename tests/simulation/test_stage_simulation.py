@@ -1,0 +1,27 @@
+"""A pipeline outlives the nodes that hold the data between its stages, with no copy to spare."""
+
+import pytest
+
+from map_reduce.blocks import anti_entropy, transfer
+from simulation import stages
+from simulation.blocks import judge
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 4))]
+)
+def test_no_item_is_lost_and_no_stage_runs_again(seed):
+    plan = stages.draw_plan(seed)
+    verdict = stages.run_plan(plan)
+    assert verdict.violation is None
+    assert verdict.work["nodes lost"] == sum(plan.losses)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("module", "seed"), [(transfer, 0), (anti_entropy, 3)], ids=["stored", "repaired"]
+)
+def test_with_one_copy_fewer_the_pipeline_fails(monkeypatch, module, seed):
+    monkeypatch.setattr(module, "intermediate_copies", lambda members: 2)
+    monkeypatch.setitem(judge.INTERMEDIATE_COPIES, 5, 2)  # so only the pipeline can notice
+    assert "J2: the job has failed" in stages.run_plan(stages.draw_plan(seed)).violation
