@@ -125,7 +125,9 @@ class FunctionCheck:
         while time.monotonic() < deadline_s:
             for member in self._choose_nodes(position):
                 try:
-                    return self._await_success(member, self._start(member, sample), deadline_s).sampled
+                    return self._await_success(
+                        member, self._start(member, sample), deadline_s
+                    ).sampled
                 except WorkerDiedError:
                     workers_died += 1
                     if workers_died == WORKERS_DIED_MAX:
@@ -143,7 +145,9 @@ class FunctionCheck:
         """Return a node for each count of lines that can run at a time."""
         if self._options.gpus_per_worker:  # see run
             return []
-        each = min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
+        each = (
+            min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
+        )
         return [member for member in readers if member not in self._avoided] * each
 
     def start_count(self, member: Member, work: CountWork) -> str:
@@ -160,7 +164,9 @@ class FunctionCheck:
             member for member in self._session.last_members if member not in self._avoided
         ]
 
-    def _start(self, member: Member, sample: SampleWork | None, count: CountWork | None = None) -> str:
+    def _start(
+        self, member: Member, sample: SampleWork | None, count: CountWork | None = None
+    ) -> str:
         check_id = names.check(self._job_id, next(self._numbers))
         workers_max = self._options.workers_per_node or 0
         message = CheckFunctions(check_id, self._functions, sample, workers_max, count)

@@ -59,7 +59,7 @@ from map_reduce.errors import (
     InputError,
 )
 from map_reduce.job import Job, Options
-from map_reduce.jobs.scheduling.partitioning import partitions_for
+from map_reduce.jobs.scheduling.partitioning import partitions_for, splits_max_for
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     BlockRef,
@@ -189,14 +189,22 @@ def submit(
 
         is_cached = lookup is not None
         splitter = InputSplitter(
-            session, slots, submission.put_input, check.run, numbered=numbered, stable=is_cached
+            session,
+            slots,
+            submission.put_input,
+            check.run,
+            numbered=numbered,
+            stable=is_cached,
+            counter=check,
         )
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
         split_input = splitter.split(sources)
 
         if stages is not None:
-            plan = StagePlan(stages.stages, split_input.ends, slots, stages.is_hidden)
+            plan = StagePlan(
+                stages.stages, split_input.ends, slots, stages.is_hidden, splits_max_for(slots)
+            )
             cache = None
             if stages.plan_cache is not None:
                 puts = submission.put_input, submission.put_dataset_block
@@ -216,7 +224,8 @@ def submit(
         if job.sort and partitions > 1:
             from map_reduce.client.inputs.sampling import key_ranges
 
-            sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources))
+            count = splitter.count_on(split_input.readers)
+            sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources, count))
             ranges = check.find_key_ranges(sample, partitions)
             partitions, bounds = ranges.bounds + 1, ranges.pickled
 

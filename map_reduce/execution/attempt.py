@@ -11,6 +11,7 @@ this code itself has a defect.
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
                            others, as MapWork
           ── SampleWork ─▶ read ─▶ map ─▶ keys that define the ranges of a sorted job
+          ── CountWork ──▶ read ─▶ counts of lines, without the user's functions
 
 A whole job in one task uses the same segments as any other. So a function that works on three lines
 also works on three million: keys and values must pickle, and reduce gets copies.
@@ -67,7 +68,9 @@ from map_reduce.messages.tally import Skipping, Tally
 from map_reduce.messages.work import (
     Checked,
     CheckWork,
+    Counted,
     Counts,
+    CountWork,
     Failed,
     Failure,
     KeptOutput,
@@ -128,6 +131,11 @@ def run_attempt(
     tracker.window = create_window(order.work)
     advice = memory_advice(order.rules.memory_mb_max)
     try:
+        if isinstance(order.work, CountWork):
+            from map_reduce.readers.line_counts import count_lines
+
+            keep_alive = TaskView(order, None, tracker).keep_alive
+            return Counted(tuple(count_lines(order.work.parts, keep_alive))), None
         with (
             _rare_garbage_collection(),
             counting() as counters,

@@ -5,7 +5,8 @@ import msgspec
 from map_reduce.messages.base import ClientRequest, Count, NodeRequest, Response, Seconds
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import Figures, Progress
-from map_reduce.messages.work import Failure, Functions, Sampled, SampleWork
+from map_reduce.messages.splits import LineCount
+from map_reduce.messages.work import CountWork, Failure, Functions, Sampled, SampleWork
 
 
 class GetCluster(ClientRequest, frozen=True):
@@ -53,13 +54,14 @@ class NodePackages(Response, frozen=True):
 
 
 class CheckFunctions(ClientRequest, frozen=True):
-    """Unpickle these functions in a worker process, and map ``sample`` by them, if there is one. ->
-    Done; GetCheck returns the verdict"""
+    """Unpickle these functions in a worker process, and map ``sample`` by them or do ``count``, if
+    there is one. -> Done; GetCheck returns the verdict"""
 
     check_id: str
     functions: Functions
     sample: SampleWork | None = None
     workers_per_node: Count = 0  # of the job, whose first task can take over the process
+    count: CountWork | None = None
 
 
 class GetCheck(ClientRequest, frozen=True):
@@ -73,6 +75,7 @@ class CheckVerdict(Response, frozen=True):
     ready: bool
     failure: Failure | None
     sampled: Sampled | None = None
+    counted: tuple[LineCount, ...] = ()
 
 
 class GetNode(ClientRequest, frozen=True):

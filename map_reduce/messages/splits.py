@@ -168,6 +168,14 @@ class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
         return self.text_start > 0 or self.text_end > 0
 
 
+class LineCount(msgspec.Struct, frozen=True, array_like=True):
+    """The line ends in a part of a file. ``ends_open``: whether the part ends inside a quoted
+    field if it begins outside of one, and if it begins inside one."""
+
+    lines: Count
+    ends_open: tuple[bool, bool] = (False, True)
+
+
 class SmallFile(msgspec.Struct, frozen=True, array_like=True):
     """A file of FileTexts. The fields from ``size`` on are like FileText's."""
 

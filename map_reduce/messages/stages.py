@@ -68,12 +68,15 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
             it, so that all masters choose the same.
         is_hidden: it is an ordinary job, whose three stages read its input, call map, and reduce.
             Only this class reads the field: others ask for labels.
+        splits_max: if a stage that shuffles has more splits, neighbouring parts of earlier stages
+            are joined. 0: they never are.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
     source_ends: tuple[Count, ...]
     slots: Count
     is_hidden: bool = False
+    splits_max: Count = 0
 
     def label(self, number: int) -> int:
         """Return the number under which people see a stage, or 0 if they see only the job."""

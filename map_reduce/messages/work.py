@@ -9,7 +9,7 @@ from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.splits import BlockRef, PartItems, Split
+from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
 
 HEAVY_S = 0.001
@@ -19,6 +19,9 @@ SAMPLE_SPLITS_MAX = 64
 
 SAMPLE_RANGES_MAX = 4096
 """Limits of a sample, which a node reads and maps for a client."""
+
+COUNTED_PARTS_MAX = 16
+"""How many parts of files a node counts at a time for a client."""
 
 BOUNDS_BYTES_MAX = 32 << 10
 """Limit for the pickled keys that cut ranges. Every map task's order contains them, so there are
@@ -156,6 +159,12 @@ class SampleWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     ranges: Annotated[int, msgspec.Meta(ge=1, le=SAMPLE_RANGES_MAX)]
 
 
+class CountWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Count the lines in parts of files, so that a client can cut them into splits."""
+
+    parts: Annotated[tuple[FileText, ...], msgspec.Meta(max_length=COUNTED_PARTS_MAX)]
+
+
 class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Map a split into ``partitions`` partitions.
 
@@ -241,7 +250,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     input: Count = 0  # as in MapWork
 
 
-Work = CheckWork | SampleWork | MapWork | ReduceWork | WholeWork
+Work = CheckWork | SampleWork | CountWork | MapWork | ReduceWork | WholeWork
 
 
 class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_hash=True):
@@ -395,6 +404,12 @@ class Sampled(msgspec.Struct, frozen=True, tag=True, array_like=True):
     cut_short: bool = False
 
 
+class Counted(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The count of each part of a CountWork."""
+
+    parts: tuple[LineCount, ...]
+
+
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
     ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
@@ -411,7 +426,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest | None = None
 
 
-Outcome = MapOutput | ReduceOutput | Checked | Sampled | Failed
+Outcome = MapOutput | ReduceOutput | Checked | Sampled | Counted | Failed
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True):

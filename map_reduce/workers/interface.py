@@ -17,6 +17,7 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
     AttemptId,
     CheckWork,
+    CountWork,
     MapWork,
     Outcome,
     Rest,
@@ -122,7 +123,7 @@ class Assignment(msgspec.Struct, eq=False):
 
     def __post_init__(self) -> None:
         job_id = self.order.attempt.job_id
-        if isinstance(self.order.work, CheckWork | SampleWork):
+        if isinstance(self.order.work, CheckWork | SampleWork | CountWork):
             self.is_check, job_id = True, names.checked_job(job_id)
         functions = self.order.functions
         limits = self.order.rules.workers_per_node, self.order.rules.gpus_per_worker

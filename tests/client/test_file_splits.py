@@ -15,11 +15,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting, line_boundaries
+from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts
+from map_reduce.readers import line_counts
 from map_reduce.readers.split_reader import lines_before
 from map_reduce.readers.text import line_endings
 
@@ -68,8 +69,8 @@ def small(monkeypatch):
 def shrink(patch, piece_bytes, read_bytes):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(cutting, name, piece_bytes)
-    patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
-    patch.setattr(line_boundaries, "BYTES_PER_THREAD_MIN", piece_bytes)
+    patch.setattr(line_counts, "READ_BYTES", read_bytes)
+    patch.setattr(line_counts, "BYTES_PER_THREAD_MIN", piece_bytes)
 
 
 @given(
@@ -254,20 +255,20 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = cutting.line_starts
+    real = cutting.line_cuts
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(cutting, "line_starts", shrunk)
+    monkeypatch.setattr(cutting, "line_cuts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         plan_file_splits(describe_input(path), 2)
 
 
 @pytest.fixture
 def four_processors(monkeypatch):
-    monkeypatch.setattr(line_boundaries, "processors", lambda: 4)
+    monkeypatch.setattr(line_counts, "processors", lambda: 4)
 
 
 def test_lines_are_counted_by_several_threads(small, four_processors, tmp_path, monkeypatch):

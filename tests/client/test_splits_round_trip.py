@@ -9,13 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting, line_boundaries
+from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.items import chunking
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
+from map_reduce.readers import line_counts
 
 TEXTS = st.lists(
     st.sampled_from(["\n", "\r\n", "\r", "a", "some words", "é", "\u2028", "\x0b", "\x85"])
@@ -54,7 +55,7 @@ def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_pac
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
             patch.setattr(cutting, bound, piece_bytes)
-        patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
+        patch.setattr(line_counts, "READ_BYTES", read_bytes)
         expected, paths = [], []
         for (number, text), packed in zip(enumerate(texts), all_packed, strict=False):
             data = text.encode(encoding, "ignore")

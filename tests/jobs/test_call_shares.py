@@ -15,6 +15,7 @@ from map_reduce.jobs.scheduling import call_tasks
 from map_reduce.jobs.scheduling.call_shares import CallShares, divide_fairly
 from map_reduce.jobs.scheduling.effects import Start
 from map_reduce.jobs.scheduling.events import AttemptRefused, NodesKnown, NodeSlots, Tick
+from map_reduce.jobs.scheduling.joined_splits import join_splits
 from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     Allowance,
@@ -186,7 +187,9 @@ def parts(count, records=1, size_bytes=100):
 
 
 def begin(splits, limits, slots, **settings):
-    spec = replace(job(*call_tasks.join_splits(splits), input_bytes=1000), partitions=1)
+    spec = replace(
+        job(*join_splits(splits, call_tasks.JOINED_BYTES_MAX), input_bytes=1000), partitions=1
+    )
     stage = StageTasks(2, True, input_ends=(len(spec.splits),), calls=limits)
     scheduler = scheduler_of(spec, stage=stage, **settings)
     return scheduler, scheduler.handle(NodesKnown((NodeSlots(member(1), slots),)), 0.0)
@@ -223,7 +226,7 @@ def test_the_rest_of_a_preempted_attempt_stays_one_task():
 
 
 def test_joined_splits_are_bounded():
-    joined = [*call_tasks.join_splits(parts(5, 10, 30 << 20))]
+    joined = [*join_splits(parts(5, 10, 30 << 20), call_tasks.JOINED_BYTES_MAX)]
     assert [(split.first_index, split.count) for split in joined] == [(0, 20), (20, 20), (40, 10)]
     assert [get_split_bytes(split) >> 20 for split in joined] == [60, 60, 30]
 

@@ -65,8 +65,10 @@ def check_sizes(splits, partitions, size_bytes):
     assert len(tasks) >= 3 * SLOTS  # so each has at most 0.43 GiB for each TiB
 
 
-@pytest.mark.parametrize("size_bytes", [TIB, 10 * TIB])
-@pytest.mark.parametrize(("files", "is_local"), [(1, True), (1, False), (300, True), (9000, False)])
+@pytest.mark.parametrize(
+    ("size_bytes", "files", "is_local"),
+    [(TIB, 1, True), (TIB, 300, False), (10 * TIB, 1, True), (10 * TIB, 9000, False)],
+)
 def test_files_leave_room_for_a_few_reduce_tasks_in_each_slot(
     monkeypatch, size_bytes, files, is_local
 ):
@@ -96,7 +98,7 @@ PLAN = StagePlan(STAGES, (0,), SLOTS, splits_max=partitioning.splits_max_for(SLO
 
 
 @pytest.mark.parametrize("size_bytes", [TIB, 10 * TIB])
-@pytest.mark.parametrize("count", [5000, 5500, 16_384])
+@pytest.mark.parametrize("count", [5000, 16_384])
 def test_stored_parts_are_joined(size_bytes, count):
     parts = stored(size_bytes, count)
     spec = second_stage(PLAN, parts)

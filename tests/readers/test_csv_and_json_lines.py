@@ -105,7 +105,7 @@ def test_a_field_without_an_end_is_not_followed_through_all_of_a_file(
 ) -> None:
     monkeypatch.setattr(csv_rows, "ROW_LINES_MAX", 5)
     lines = iter([b"a\n"] * 100)
-    size_bytes, _ = csv_rows.CsvRows(Rows("csv")).skip(lines, TextFormat(), [b'"\n'])
+    size_bytes, _ = csv_rows.CsvRows(Rows("csv")).skip(lines, TextFormat(), is_open=True)
     assert size_bytes > 200
     assert len([*lines]) == 94
 

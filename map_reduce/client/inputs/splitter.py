@@ -6,8 +6,9 @@ paths. Everything else is stored in blocks.
 
 from __future__ import annotations
 
+import functools
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
@@ -41,7 +42,8 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.files.cutting import TextBlock
+    from map_reduce.client.function_check import FunctionCheck
+    from map_reduce.client.inputs.files.cutting import LineCounter, TextBlock
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.inputs.stable.contents import SplitContent
 
@@ -85,6 +87,7 @@ class InputSplitter:
         numbered: whether the job needs the numbers of lines.
         stable: for a job with a cache: cut by the input alone, whatever ``slots`` and ``numbered``
             are, and describe the content of each split.
+        counter: has nodes count the lines of large files. Without it, this process counts them.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class InputSplitter:
         *,
         numbered: bool = True,
         stable: bool = False,
+        counter: FunctionCheck | None = None,
     ) -> None:
         self._session = session
         self._slots = slots
@@ -103,6 +107,8 @@ class InputSplitter:
         self._check = check
         self._numbered = numbered
         self._stable = stable
+        self._counter = counter
+        self._file_bytes = 0  # of all inputs
 
     def prepare(
         self, source: AnyInput | SampleInput, *, keep_sample: bool
@@ -129,11 +135,12 @@ class InputSplitter:
         self._check()
         return self._store_files(source)
 
-    def split(self, sources: Iterable[AnyInput | SampleInput]) -> SplitInput:
+    def split(self, sources: Sequence[AnyInput | SampleInput]) -> SplitInput:
         """Split all inputs, one after another.
 
         Raises InputError, ClusterError, and what ``check`` raises.
         """
+        self._file_bytes = sum(one.size_bytes for one in sources if isinstance(one, FileInput))
         inputs = [self._with_converters(self._split_source(source), source) for source in sources]
         return SplitInput(
             tuple(split for part in inputs for split in part.splits),
@@ -142,6 +149,14 @@ class InputSplitter:
             tuple(itertools.accumulate(len(part.splits) for part in inputs)),
             tuple(content for part in inputs for content in part.contents),
         )
+
+    def count_on(self, readers: Sequence[Member]) -> LineCounter:
+        """Return a function that has these nodes count the lines of large files."""
+        from map_reduce.client.inputs.files import cutting, node_counts
+
+        if self._counter is None or not readers:
+            return cutting.count_nothing
+        return functools.partial(node_counts.count_on_nodes, self._counter, readers)
 
     def store(self, source: ItemInput | FileInput) -> RingInput:
         """Store an entire input in blocks that outlive a job. If the splits are stable, their
@@ -264,17 +279,19 @@ class InputSplitter:
             from map_reduce.client.inputs.stable import file_parts
 
             plan, contents = file_parts.plan_stable_splits(files)
+            readers = self._find_readers(plan.stamps)
         else:
             from map_reduce.client.inputs.files import cutting
 
-            plan = cutting.plan_file_splits(files, self._slots, numbered=self._numbered)
-            contents = ()
-        if readers := self._find_readers(plan.stamps):
-            splits = (*plan.splits, *_unread_splits(plan.unread))
-            contents = self._one_for_each(splits, contents)
-            return SplitInput(splits, readers, plan.total_bytes, contents=contents)
-        self._check()
-        return self._split_source(self._store_files(files))
+            cuts, contents = cutting.FileCuts(files, self._slots, self._file_bytes), ()
+            if readers := self._find_readers(cuts.stamps):
+                plan = cuts.plan(numbered=self._numbered, count=self.count_on(readers))
+        if not readers:
+            self._check()
+            return self._split_source(self._store_files(files))
+        splits = (*plan.splits, *_unread_splits(plan.unread))
+        contents = self._one_for_each(splits, contents)
+        return SplitInput(splits, readers, plan.total_bytes, contents=contents)
 
     def _find_readers(self, stamps: tuple[FileStamp, ...]) -> tuple[Member, ...]:
         """Return the nodes that read the files themselves; none if the files have to be sent."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -27,6 +28,7 @@ from map_reduce.messages import (
     AttemptId,
     BlockRef,
     CheckWork,
+    CountWork,
     Failed,
     Failure,
     MapWork,
@@ -55,6 +57,9 @@ if TYPE_CHECKING:
     from map_reduce.jobs.executor.call_journals import CallJournals
 
 log = logging.getLogger(__name__)
+
+PIECE_IN_MEMORY_BYTES_MAX = 16 << 20
+"""A larger block is joined with others by way of a file."""
 
 IsWanted = Callable[[StartAttempt], bool]
 """Whether an attempt is still wanted."""
@@ -219,8 +224,13 @@ class NodeInputFetcher:
             for piece in pieces:
                 if isinstance(piece, bytes):
                     file.write(piece)
-                elif self._is_needed(piece):
+                elif self._is_needed(piece) and piece.size_bytes <= PIECE_IN_MEMORY_BYTES_MAX:
                     file.write(self._blocks.get(piece))
+                elif self._is_needed(piece):
+                    fetched = self._blocks.fetch(piece, path.with_name("piece"))
+                    with open(fetched, "rb") as block_file:
+                        shutil.copyfileobj(block_file, file)
+                    fetched.unlink()
         return path
 
     def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
@@ -277,7 +287,7 @@ class NodeInputFetcher:
                 return LocalInput(functions)
             sources = self._shuffle.fetch(order, work, lambda: self._make_folder(order))
             return LocalInput(functions, None, sources)
-        if isinstance(work, CheckWork):
+        if isinstance(work, CheckWork | CountWork):
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))

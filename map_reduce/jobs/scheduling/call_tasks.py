@@ -8,47 +8,15 @@ splits, in the same way by every master. These are then divided by the slots tha
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-
-from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.states import TaskState
-from map_reduce.messages import PartItems, get_split_bytes
 
 JOINED_BYTES_MAX = 64 << 20
 """Each attempt fetches its whole split."""
 
-JOINED_INLINE_BYTES_MAX = 256 << 10
-JOINED_PARTS_MAX = 1000
-"""Inline parts, and the names of the others, are in each order."""
-
 LANE_RECORDS_MIN = 32
 """Fewer records are not worth another process."""
-
-
-def join_splits(splits: Iterable[PartItems]) -> Iterator[PartItems]:
-    """Join neighbouring splits of stored items, as far as the limits above permit."""
-    group: list[PartItems] = []
-    size_bytes = inline_bytes = 0
-    for split in splits:
-        size_bytes += get_split_bytes(split)
-        inline_bytes += len(split.inline)
-        is_too_large = size_bytes > JOINED_BYTES_MAX or inline_bytes > JOINED_INLINE_BYTES_MAX
-        if group and (is_too_large or len(group) == JOINED_PARTS_MAX):
-            yield _join(group)
-            group, size_bytes, inline_bytes = [], get_split_bytes(split), len(split.inline)
-        group.append(split)
-    if group:
-        yield _join(group)
-
-
-def _join(group: Sequence[PartItems]) -> PartItems:
-    if len(group) == 1:
-        return group[0]
-    pieces = tuple(split.ref or split.inline for split in group)
-    records = sum(split.count for split in group)
-    return replace(group[0], inline=b"", ref=None, count=records, pieces=pieces)
 
 
 def divide_among_lanes(ledger: Ledger, lanes: int) -> None:

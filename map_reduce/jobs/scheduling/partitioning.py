@@ -37,6 +37,10 @@ CELLS_MAX = 1 << 24
 """The limit of splits x partitions. The scheduler keeps 8 bytes for each."""
 
 
+SPLITS_USUAL_MAX = CELLS_MAX // PARTITIONS_MAX
+"""More splits would leave room for fewer partitions, so large inputs get larger splits instead."""
+
+
 DIVIDED_CELLS_MAX = 2 * CELLS_MAX
 """The same limit if splits with slow input records were divided into several tasks."""
 
@@ -59,6 +63,16 @@ LONG_REDUCE_TASK_BYTES, LONG_BYTES_PER_MAP = 8 << 20, 256 << 10
 REDUCE_TASK_BYTES_MAX = 256 << 20
 """Larger tasks are cut further if the partitions allow it, whatever the number of slots. So tasks
 end long before their time limit, and little is lost with each."""
+
+
+def split_bytes_for(input_bytes: int, splits: int = SPLITS_USUAL_MAX) -> int:
+    """The size of splits at which an input has this many."""
+    return -(-input_bytes // splits)
+
+
+def splits_max_for(slots: int) -> int:
+    """The number of splits beyond which those of a shuffle are joined: a few for each slot stay."""
+    return max(SPLITS_USUAL_MAX, 4 * slots)
 
 
 def partitions_for(

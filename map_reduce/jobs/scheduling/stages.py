@@ -107,6 +107,12 @@ class StageSequence:
         stage = self._current
         earlier = self._earlier_tally
         inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
+        # The cache knows the splits of a stage by their numbers.
+        can_join = not stage.is_map_only and spec.cache is None
+        if can_join and 0 < plan.splits_max < sum(map(len, inputs)):
+            from map_reduce.jobs.scheduling import joined_splits
+
+            inputs = joined_splits.join_stored_inputs(stage, inputs, plan.splits_max)
         if (reused := self._reused) is not None:
             earlier = cached_stages.add_tally(earlier, reused.tally)
         splits = tuple(chain.from_iterable(inputs))
@@ -163,9 +169,9 @@ class StageSequence:
             splits = parts_to_splits(parts, as_items=True, has_origins=has_origins)
             stage = self._current
             if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
-                from map_reduce.jobs.scheduling import call_tasks
+                from map_reduce.jobs.scheduling import call_tasks, joined_splits
 
-                return tuple(call_tasks.join_splits(splits))
+                return tuple(joined_splits.join_splits(splits, call_tasks.JOINED_BYTES_MAX))
             return splits
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)

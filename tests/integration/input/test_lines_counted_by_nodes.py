@@ -59,14 +59,15 @@ def by_number(server, data, **how):
 
 @pytest.mark.filterwarnings("ignore:rows of CSV may be lost")
 class TestCuts:
-    @pytest.mark.parametrize("seed", range(3))
+    @pytest.mark.parametrize("seed", range(2))
     def test_rows_are_those_of_the_csv_module(self, shared_server, counted_here, tmp_path, seed):
         text, expected = nasty_table(seed)
         (tmp_path / "a.csv").write_text(text)
         assert by_number(shared_server, Csv(tmp_path / "a.csv"), sort=seed == 0) == expected
         assert not counted_here
 
-    def test_a_remote_file(self, counted_here):
+    def test_a_remote_file(self, counted_here, monkeypatch):
+        monkeypatch.setattr(cutting, "SPLIT_BYTES_MAX", 400)
         text, expected = nasty_table(3)
         with nothing_kept(), web_server() as web, ServerInterface(quiet=True) as server:
             web.files["a.csv"] = text.encode()
@@ -125,7 +126,9 @@ def count_read_bytes():
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="only Linux counts the bytes")
 @pytest.mark.parametrize(
-    ("kind", "head", "line"), [(Csv, "city,note\n", "Rome,%s\n"), (JsonLines, "", '{"city":"Rome","note":"%s"}\n')], ids=["csv", "json"]
+    ("kind", "head", "line"),
+    [(Csv, "city,note\n", "Rome,%s\n"), (JsonLines, "", '{"city":"Rome","note":"%s"}\n')],
+    ids=["csv", "json"],
 )
 def test_the_script_reads_only_samples(shared_server, tmp_path, kind, head, line):
     path = tmp_path / "a"

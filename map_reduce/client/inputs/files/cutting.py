@@ -26,7 +26,7 @@ from map_reduce.client.inputs.files.line_boundaries import line_cuts, record_sta
 from map_reduce.client.inputs.items.chunking import tapered_shares
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, is_missing_package
-from map_reduce.jobs.scheduling.partitioning import split_bytes_for
+from map_reduce.jobs.scheduling.partitioning import split_bytes_for, splits_max_for
 from map_reduce.messages import FileStamp, FileText, FileTexts, LineCount, TextFormat, UnreadFile
 from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.split_reader import (
@@ -167,8 +167,11 @@ class FileCuts:
     def __init__(self, files: FileInput, slots: int, job_bytes: int = 0) -> None:
         self._files, self._slots = files, slots
         self._size_bytes = max(1, files.size_bytes)
-        self._even_bytes = self._size_bytes // (slots * SPLITS_PER_SLOT)
-        self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(max(job_bytes, files.size_bytes)))
+        job_bytes = max(job_bytes, files.size_bytes)
+        self._even_bytes = max(
+            self._size_bytes // (slots * SPLITS_PER_SLOT), job_bytes // splits_max_for(slots)
+        )
+        self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(job_bytes))
         self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
         self._cut: list[tuple[int, int, list[FileText]]] = []  # number, size and parts of each file
         self._unread: dict[int, UnreadFile] = {}
@@ -279,7 +282,9 @@ def _cut_file(
         cuts = line_cuts(file, path, size, shares, ends, start)
     except OSError as error:
         raise unreadable_error(path, error) from error
-    head, *later = _splits_from_starts(whole, [(start, line), *((at, 0) for at in cuts[1:])], format)
+    head, *later = _splits_from_starts(
+        whole, [(start, line), *((at, 0) for at in cuts[1:])], format
+    )
     return [head, *(msgspec.structs.replace(part, is_numbered=False) for part in later)]
 
 

@@ -14,7 +14,13 @@ from msgspec.structs import replace
 
 from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.storage.local import OpenFile, open_file, read_tail, tail_checksum, unreadable_error
+from map_reduce.readers.storage.local import (
+    OpenFile,
+    open_file,
+    read_tail,
+    tail_checksum,
+    unreadable_error,
+)
 from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 from map_reduce.readers.text.line_endings import line_ends

@@ -45,7 +45,9 @@ INPUTS_MAX = 32
 _SEED = 1
 
 
-def sample_for_sorting(sources: Sequence[AnyInput | SampleInput], count: cutting.LineCounter = cutting.count_nothing) -> tuple[Split, ...]:
+def sample_for_sorting(
+    sources: Sequence[AnyInput | SampleInput], count: cutting.LineCounter = cutting.count_nothing
+) -> tuple[Split, ...]:
     """Return sampled records of all inputs, as splits.
 
     Items must have been read already, through :func:`.reservoir.with_reservoir`.
@@ -92,7 +94,9 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
     return (*splits, *(_to_split(_thin_records(records)) if records else ()))
 
 
-def sample_file_lines(files: FileInput, count: cutting.LineCounter = cutting.count_nothing) -> tuple[InlineItems]:
+def sample_file_lines(
+    files: FileInput, count: cutting.LineCounter = cutting.count_nothing
+) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are left out, because the job will report them."""
     records: list[SampledRecord] = []
     positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
