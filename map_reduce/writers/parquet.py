@@ -45,12 +45,14 @@ def align_schemas(
     paths: Sequence[Path],
     names: Mapping[Path, Sequence[str | None]] | None = None,
     order: Sequence[str] = (),
+    fetch: Callable[[Path], object] = bool,
 ) -> None:
     """Give all these files the same columns. Raises as :func:`write_parquet`.
 
     Args:
         names: for each file, new names for its columns; None leaves a column out.
         order: all names, in the order that the columns should have.
+        fetch: is called before the rows of a file are read. Until then, its footer is enough.
     """
     pa = require_pyarrow()
     from pyarrow import parquet
@@ -74,14 +76,16 @@ def align_schemas(
         schema = pa.schema(map(schema.field, order))
     for path, file_schema in schemas.items():
         if not file_schema == written[path] == schema:
+            fetch(path)
             _rewrite(path, schema, partial(renamed, path=path))
 
 
-def cast_file(path: Path, schema: Any) -> None:
-    """Give a file these columns, if it has others. Raises as :func:`write_parquet`."""
+def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
+    """Give a file these columns, if it has others. See :func:`align_schemas`."""
     from pyarrow import parquet
 
     if parquet.read_schema(path) != schema:
+        fetch(path)
         _rewrite(path, schema, lambda table: table)
 
 

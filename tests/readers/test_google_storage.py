@@ -15,13 +15,12 @@ from store_servers import nothing_kept
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.files.cutting import plan_file_splits
-from map_reduce.client.results import object_store
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, OutputError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
-from map_reduce.readers.storage import connections, range_reader
+from map_reduce.readers.storage import connections, range_reader, uploads
 
 pytestmark = pytest.mark.long
 
@@ -77,7 +76,7 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
 
     def parts() -> Iterator[Any]:
         yield [[("a", 1)]]
-        yield [[("b", "x" * object_store.PIECE_BYTES)]]
+        yield [[("b", "x" * uploads.PIECE_BYTES)]]
         assert files.find("books") == []
 
     files = fsspec.filesystem(
@@ -86,6 +85,6 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
     saved = save(parts(), open_destination("gs://books/out", storage_options), "text")
     assert saved == ["gs://books/out/part-00000.txt", "gs://books/out/part-00001.txt"]
     assert files.cat_file("books/out/part-00000.txt") == b"a\t1\n"
-    assert files.size("books/out/part-00001.txt") == object_store.PIECE_BYTES + 3
+    assert files.size("books/out/part-00001.txt") == uploads.PIECE_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
         open_destination("gs://books/out", storage_options).check()

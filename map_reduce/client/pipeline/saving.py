@@ -2,31 +2,75 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
-from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from map_reduce.client.inputs.finding.listing import encode_storage_options
+from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import open_parts
 from map_reduce.client.results.publishing import Destination
 from map_reduce.client.results.save import (
     align_if_needed,
+    fetch_part,
     gets_header,
     part_name,
     save_error,
     save_task_files,
 )
+from map_reduce.client.results.save_options import SaveOptions
+from map_reduce.client.results.staged_files import (
+    Outlines,
+    ReachableFile,
+    open_staging,
+    remove_staging,
+)
 from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.files import open_file_writer
+from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_header
 from map_reduce.execution.reduce.output_writer import ResultWriter
-from map_reduce.messages import OutputPart
+from map_reduce.messages import OutputPart, Storage
+from map_reduce.messages.base import msgpack_decoder
 from map_reduce.session.cluster import Session
+from map_reduce.util.redaction import redact_address
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.formats import Header, item_encoder
 
 ITEMS_AT_A_TIME = 1 << 12
+
+
+@contextmanager
+def staging_in(
+    folder: str | os.PathLike[str],
+    storage_options: Mapping[str, Any] | None,
+    options: SaveOptions,
+    header: Header,
+    session: Session,
+) -> Iterator[Staging | None]:
+    """Yield the place for the files of a run's tasks, or None if this process has to write them.
+
+    It is removed at the end. But a job on a cluster goes on after an interrupt, and keeps it.
+    """
+    destination = locate_folder(folder)
+    if options.single_file or redact_address(destination) != destination:  # parts would name it
+        yield None
+        return
+    storage = Storage(options=encode_storage_options(storage_options))
+    with open_staging(destination, storage, options.mode) as made:
+        staging = Staging(made, storage, to_other_header(header), os.uname().nodename)
+        goes_on = False
+        try:
+            yield staging if made else None
+        except KeyboardInterrupt:
+            goes_on = not session.is_embedded
+            raise
+        finally:
+            if not goes_on:
+                remove_staging(made, storage)
 
 
 def save_parts(
@@ -35,6 +79,7 @@ def save_parts(
     format: str,
     session: Session,
     header: Header = None,
+    storage_options: Mapping[str, Any] | None = None,
 ) -> list[Any]:
     """Fetch each part that has items into its own file, and return the paths or addresses in order.
 
@@ -44,11 +89,17 @@ def save_parts(
     filled = [part for part in parts if part.records]
     if not filled:
         return save_items((), destination, format, header, partitions.partition_names(parts))
-    if partitions.partition_names(filled):
-        with closing(open_parts(filled, session)) as outputs:
-            return _save_partitions((file for file, _ in outputs), destination, format, header)
-    rule = JOB if filled[0].is_as_job else PIPELINE
-    return save_task_files(filled, destination, format, session, header, rule)
+    if not any(part.is_staged for part in filled) and not partitions.partition_names(filled):
+        rule = JOB if filled[0].is_as_job else PIPELINE
+        return save_task_files(filled, destination, format, session, header, rule)
+    storage = Storage(options=encode_storage_options(storage_options))
+    with _NewFiles(destination, format).saving() as files:
+        for part in filled:
+            files.add_part(part, session, storage)
+        published = files.publish(header)
+    for folder in files.staging_folders:
+        remove_staging(folder, storage)
+    return published
 
 
 def save_items(
@@ -62,23 +113,16 @@ def save_items(
     if partition_by:
         items = iter(items)
         if first := [*islice(items, 1)]:
-            with closing(_write_partitions(chain(first, items), format, partition_by)) as outputs:
-                return _save_partitions(outputs, destination, format, header)
+            with (
+                _NewFiles(destination, format).saving() as files,
+                _write_partitions(chain(first, items), format, partition_by) as output,
+            ):
+                files.add_partitions(output)
+                return files.publish(header)
         header = None  # a later save can append partitions only if this file is empty
-    name = part_name(0, format)
-    with destination:
-        try:
-            path = destination.new(name)
-            writer = open_file_writer(format, path, digests=False)
-            _complete(
-                {name: (path, _write(items, item_encoder(format), writer, path))},
-                destination,
-                format,
-                header,
-            )
-        except OSError as error:
-            raise save_error(destination, error) from error
-        return destination.publish()
+    with _NewFiles(destination, format).saving() as files:
+        files.add_items(items)
+        return files.publish(header)
 
 
 def _write(
@@ -96,9 +140,10 @@ def _write(
     return part
 
 
+@contextmanager
 def _write_partitions(
     items: Iterable[Any], format: str, names: Sequence[str]
-) -> Generator[BinaryIO, None, None]:
+) -> Iterator[BinaryIO]:
     """Yield the output that a task would write for these items."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-save-") as folder:
         path = Path(folder, "output")
@@ -108,30 +153,67 @@ def _write_partitions(
             yield output
 
 
-def _save_partitions(
-    outputs: Iterable[BinaryIO], destination: Destination, format: str, header: Header
-) -> list[Any]:
-    """Cut the outputs of tasks into their files, and publish these."""
-    files: dict[str, tuple[Path, OutputPart]] = {}
-    with destination:
-        try:
-            for output in outputs:
-                for file in partitions.list_files(output):
-                    name = file.folder + part_name(len(files), format)
-                    files[name] = destination.new(name), file.part
-                    partitions.copy_file(file, output, files[name][0])
-            _complete(files, destination, format, header)
-        except OSError as error:
-            raise save_error(destination, error) from error
-        return destination.publish()
+class _NewFiles:
+    """The files of one save, in order. Its methods are for the block of :meth:`saving`."""
 
+    def __init__(self, destination: Destination, format: str) -> None:
+        self.staging_folders: set[str] = set()
+        self._destination = destination
+        self._format = format
+        self._paths: dict[str, Path] = {}
+        self._parts: list[OutputPart] = []
+        self._outlines = Outlines()
 
-def _complete(
-    files: dict[str, tuple[Path, OutputPart]], destination: Destination, format: str, header: Header
-) -> None:
-    written = [(name, path) for name, (path, _) in files.items()]
-    parts = [part for _, part in files.values()]
-    align_if_needed(written, parts, format, header, PIPELINE)
-    has_header = gets_header(parts, format, header, PIPELINE)
-    for name in files:
-        destination.complete(name, has_header=has_header)
+    @contextmanager
+    def saving(self) -> Iterator[_NewFiles]:
+        with self._destination:
+            try:
+                yield self
+            except OSError as error:
+                raise save_error(self._destination, error) from error
+
+    def add_items(self, items: Iterable[Any]) -> None:
+        path = self._new("")
+        writer = open_file_writer(self._format, path, digests=False)
+        self._parts.append(_write(items, item_encoder(self._format), writer, path))
+
+    def add_part(self, part: OutputPart, session: Session, storage: Storage) -> None:
+        """Add the files of a task."""
+        if not (part.is_staged or partitions.partition_names([part])):
+            fetch_part(part, self._new(""), session)
+            self._parts.append(part)
+            return
+        with closing(open_parts([part], session)) as outputs:
+            output, _ = next(outputs)
+            if part.is_staged:
+                self._add_staged(msgpack_decoder(list[StagedFile]).decode(output.read()), storage)
+            else:
+                self.add_partitions(output)
+
+    def add_partitions(self, output: BinaryIO) -> None:
+        """Cut the output of a task into its files."""
+        for file in partitions.list_files(output):
+            partitions.copy_file(file, output, self._new(file.folder))
+            self._parts.append(file.part)
+
+    def publish(self, header: Header) -> list[Any]:
+        """Give all files the same columns, and then their names."""
+        parts, format, outlines = self._parts, self._format, self._outlines
+        align_if_needed(self._paths.items(), parts, format, header, PIPELINE, outlines)
+        has_header = gets_header(parts, format, header, PIPELINE)
+        for name, path in self._paths.items():
+            self._destination.complete(name, has_header=has_header, staged=outlines.get(path))
+        return self._destination.publish()
+
+    def _add_staged(self, files: Iterable[StagedFile], storage: Storage) -> None:
+        for file in files:
+            path = self._new(file.partition)
+            path.write_bytes(file.outline)
+            self._outlines[path] = ReachableFile(file, storage)
+            self._parts.append(file.part)
+            self.staging_folders.add(file.folder)
+
+    def _new(self, folder: str) -> Path:
+        name = folder + part_name(len(self._paths), self._format)
+        self._paths[name] = self._destination.new(name)
+        return self._paths[name]

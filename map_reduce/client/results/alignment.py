@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from itertools import chain
 from pathlib import Path
 
+from map_reduce.client.results.staged_files import Outlines
 from map_reduce.errors import OutputError
+from map_reduce.execution.pipeline.staging import to_other_header
 from map_reduce.execution.reduce.csv_files import read_csv_header, rewrite_csv, unpack
 from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.messages import OutputPart
@@ -21,19 +23,27 @@ from map_reduce.writers.formats import Header, choose_header, look_up_format
 
 
 def align_parts(
-    files: Mapping[Path, OutputPart], format: str, header: Header, rule: ColumnRule
+    files: Mapping[Path, OutputPart],
+    format: str,
+    header: Header,
+    rule: ColumnRule,
+    outlines: Outlines | None,
 ) -> None:
     """Align the files that tasks have written. Raises as :func:`align_csv`, and OutputError if the
     files can have no common columns."""
     if look_up_format(format).kind == "parquet":
-        _align_parquet(files, rule)
+        _align_parquet(files, rule, outlines or Outlines())
     else:
         columns = {path: _read_columns(path, part, rule) for path, part in files.items()}
-        align_csv(columns, format, header, rule)
+        align_csv(columns, format, header, rule, outlines)
 
 
 def align_csv(
-    files: Mapping[Path, FileColumns], format: str, header: Header, rule: ColumnRule
+    files: Mapping[Path, FileColumns],
+    format: str,
+    header: Header,
+    rule: ColumnRule,
+    outlines: Outlines | None = None,
 ) -> None:
     """Replace the files with ones that have all columns, and a header unless it is False.
 
@@ -44,10 +54,14 @@ def align_csv(
     layouts = [layout for written in files.values() for layout in written.layouts]
     names = name_columns(chain(*layouts, rule.least_columns), rule)
     first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
-    keeps_header = rule.has_header and header in (None, True)
+    outlines = outlines or Outlines()
     for path, written in files.items():
+        own_header = outlines[path].file.header if path in outlines else None
+        keeps_header = rule.has_header and own_header == to_other_header(header)
         if not (keeps_header and written.layouts == [tuple(names)]):
-            rewrite_csv(path, format, written, names, first_row, has_header=rule.has_header)
+            outlines.fetch(path)
+            has_header = rule.has_header and own_header is not False
+            rewrite_csv(path, format, written, names, first_row, has_header=has_header)
 
 
 def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns:
@@ -66,7 +80,7 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
     return FileColumns([columns], [0, part.records])
 
 
-def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule) -> None:
+def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines: Outlines) -> None:
     from pyarrow import parquet  # late: few runs save Parquet
 
     from map_reduce.writers.parquet import align_schemas
@@ -80,4 +94,4 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule) -> None:
     }
     names = name_columns(chain(*layouts.values()), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
-    align_schemas([*files], new_names, [*names.values()])
+    align_schemas([*files], new_names, [*names.values()], outlines.fetch)

@@ -15,6 +15,7 @@ from typing import Any
 from map_reduce.client.results import combining
 from map_reduce.client.results.publishing import PART, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
+from map_reduce.client.results.staged_files import Outlines, ReachableFile
 from map_reduce.errors import OutputError
 from map_reduce.writers.formats import file_ending, look_up_format
 
@@ -33,6 +34,8 @@ class ArrangingDestination:
         self._format = format
         self._options = options
         self._files: WaitingFiles = []
+        self._paths: dict[str, Path] = {}
+        self._outlines = Outlines()
         self._has_header = False
 
     def __str__(self) -> str:
@@ -51,19 +54,25 @@ class ArrangingDestination:
         self._place.__exit__(*error)
 
     def new(self, name: str) -> Path:
-        path = self._place.scratch()
+        path = self._paths[name] = self._place.scratch()
         self._files.append((_folder_of(name), path))
         return path
 
-    def complete(self, name: str, *, has_header: bool = False) -> None:
+    def complete(
+        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+    ) -> None:
         self._has_header = has_header
+        if staged is not None and self._options.single_file:
+            staged.fetch(self._paths[name])
+        elif staged is not None:
+            self._outlines[self._paths[name]] = staged
 
     def publish(self) -> list[Any]:
         try:
             files, replaced = self._arrange()
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
                 path.replace(self._place.new(name))
-                self._place.complete(name)
+                self._place.complete(name, staged=self._outlines.get(path))
         except OSError as error:
             raise OutputError(
                 f"cannot save results in {self}: {error.strerror or error}"
@@ -101,7 +110,9 @@ class ArrangingDestination:
             return self._append_parquet(files, model)
         if look_up_format(format).kind == "csv":
             paths = [path for _, path in files]
-            combining.fit_csv(paths, model, format, has_header=self._has_header)
+            combining.fit_csv(
+                paths, model, format, self._outlines.fetch, has_header=self._has_header
+            )
         return files, ()
 
     def _append_parquet(
@@ -112,7 +123,7 @@ class ArrangingDestination:
         schema, is_wider = combining.common_schema(files[0][1], model)
         replaced = self._place.earlier if is_wider else ()
         files = [*((_folder_of(name), self._place.fetch(name)) for name in replaced), *files]
-        combining.fit_parquet([path for _, path in files], schema)
+        combining.fit_parquet([path for _, path in files], schema, self._outlines.fetch)
         return files, replaced
 
     def _name(self, files: WaitingFiles, replaced: Sequence[str]) -> list[str]:

@@ -1,17 +1,18 @@
 """Joins complete files into one, and makes new files fit those of an earlier save.
 
 All functions raise OSError. They replace a file and never change it, since it can be a hard link.
+They call ``fetch`` with its path first, since it can be only an outline (``staged_files.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from map_reduce.errors import OutputError, shortened
-from map_reduce.execution.reduce.csv_files import read_rows, rewrite_csv, unpack
+from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
 from map_reduce.readers.csv.dialect import long_fields
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_of_names
@@ -35,20 +36,12 @@ def join_files(paths: Sequence[Path], joined: Path, format: str, *, has_header: 
             with open(path, "rb") as file:
                 source = unpack(file, packing)
                 if has_header and path != paths[0]:
-                    _skip_row(source)
+                    read_raw_row(source)
                 while data := source.read(PIECE_BYTES):
                     target.write(packer.compress(data) if packer else data)
             path.unlink()
         if packer:
             target.write(packer.flush())
-
-
-def _skip_row(file: BinaryIO) -> None:
-    quotes = 0
-    while line := file.readline():
-        quotes += line.count(b'"')
-        if quotes % 2 == 0:
-            return
 
 
 def is_empty(path: Path, format: str) -> bool:
@@ -61,7 +54,14 @@ def is_empty(path: Path, format: str) -> bool:
         return not unpack(file, split_format(format)[1]).read(1)
 
 
-def fit_csv(paths: Sequence[Path], model: Path, format: str, *, has_header: bool) -> None:
+def fit_csv(
+    paths: Sequence[Path],
+    model: Path,
+    format: str,
+    fetch: Callable[[Path], None],
+    *,
+    has_header: bool,
+) -> None:
     """Give files with equal columns the model's order. Raises OutputError if it has others."""
     packing = split_format(format)[1]
     old, new = (_first_row(path, packing) for path in (model, paths[0]))
@@ -74,6 +74,7 @@ def fit_csv(paths: Sequence[Path], model: Path, format: str, *, has_header: bool
         raw = f"csv-raw.{packing}".rstrip(".")  # the names are as they were written
         written = FileColumns([columns_of_names(new)], [0, 1 << 62])  # all rows
         for path in paths:
+            fetch(path)
             rewrite_csv(path, raw, written, columns_of_names(old), old, has_header=True)
 
 
@@ -107,14 +108,14 @@ def common_schema(path: Path, model: Path) -> tuple[Any, bool]:
     return pa.schema(fields), pa.schema(fields) != old
 
 
-def fit_parquet(paths: Sequence[Path], schema: Any) -> None:
+def fit_parquet(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:
     """Give the files these columns. Raises OutputError if a value would change or be lost."""
     from pyarrow import parquet
 
     for path in paths:
         if lost := [name for name in parquet.read_schema(path).names if name not in schema.names]:
             raise OutputError(f"only some of its files have the column {lost[0]!r}")
-        parquet_files.cast_file(path, schema)
+        parquet_files.cast_file(path, schema, fetch)
 
 
 def _check_same_names(old: Sequence[str], new: Sequence[str]) -> None:

@@ -71,6 +71,13 @@ def open_place(
     return StoreFile(address, encoded, overwrites=options.mode == "overwrite")
 
 
+def locate_folder(folder: str | os.PathLike[str]) -> str:
+    """Return the absolute path or the address of a folder that :func:`open_place` has accepted."""
+    name = os.fspath(folder)
+    path = local_path(name) if is_address(name) else name
+    return path.rstrip("/") if is_address(path) else os.path.realpath(path)
+
+
 def _open_local(path: Path, options: SaveOptions) -> SavePlace:
     if not options.single_file:
         return FolderDestination(path, options.mode)

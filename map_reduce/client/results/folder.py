@@ -11,7 +11,7 @@ import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 from map_reduce.client.inputs.finding.local_search import is_unfinished, list_partitioned
 from map_reduce.client.results.publishing import (
@@ -23,6 +23,9 @@ from map_reduce.client.results.publishing import (
     parse_manifest,
 )
 from map_reduce.errors import OutputError
+
+if TYPE_CHECKING:
+    from map_reduce.client.results.staged_files import ReachableFile
 
 log = logging.getLogger(__name__)
 
@@ -98,8 +101,12 @@ class FolderDestination:
         self._names.append(name)
         return path
 
-    def complete(self, name: str, *, has_header: bool = False) -> None:
-        """Do nothing: a local file needs no upload."""
+    def complete(
+        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+    ) -> None:
+        """Fetch the file if it is staged. A local file needs no upload."""
+        if staged is not None:
+            staged.fetch(self._unfinished(name))
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
         """Give all files their names, delete the replaced ones, and return the paths."""

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.client.inputs.finding.local_search import STAGING
 from map_reduce.client.results.publishing import (
     MANIFEST,
     already_saving_error,
@@ -27,18 +28,14 @@ from map_reduce.util.redaction import redact_address
 if TYPE_CHECKING:
     from concurrent import futures
 
+    from map_reduce.client.results.staged_files import ReachableFile
+    from map_reduce.readers.storage.uploads import PendingFile
+
 
 log = logging.getLogger(__name__)
 
 
 UPLOAD_THREADS = 8
-
-
-PIECE_BYTES = 8 << 20
-
-
-PIECES_MAX = 9_000
-"""The most pieces of one upload. S3 allows a few more; Google Cloud Storage has no limit."""
 
 
 ABANDONED_AFTER_S = 5.0
@@ -150,9 +147,11 @@ class StoreDestination:
         self._written[name] = path
         return path
 
-    def complete(self, name: str, *, has_header: bool = False) -> None:
+    def complete(
+        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+    ) -> None:
         """Begin to upload the file."""
-        self._uploads[name] = self._threads.submit(self._upload, name)
+        self._uploads[name] = self._threads.submit(self._upload, name, staged)
 
     def publish(self, replaced: Sequence[str] = ()) -> list[str]:
         """Commit all uploads, delete the replaced files, and return the addresses."""
@@ -174,24 +173,21 @@ class StoreDestination:
     def _key(self, name: str) -> str:
         return f"{self._path}/{name}"
 
-    def _upload(self, name: str) -> Any:
-        """Upload an entire file and return it, to be committed or discarded."""
-        path = self._written[name]
-        size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
-        file = self._files.open(
-            self._key(name), "wb", block_size=size, autocommit=False, **self._upload_options
-        )
-        self._files.transaction.files.remove(file)  # this class commits it
-        try:
-            with open(path, "rb") as source:
-                while data := source.read(size):
-                    self._check_not_stopped()
-                    file.write(data)
-            file.close()
-        except BaseException:  # also after Ctrl-C, no incomplete file may appear
-            file.discard()
-            file.closed = True  # otherwise it would be written when it is garbage-collected
-            raise
+    def _upload(self, name: str, staged: ReachableFile | None) -> PendingFile:
+        """Upload an entire file, or else move it inside the store, but do not commit it."""
+        from map_reduce.readers.storage import uploads
+
+        path, key, check = self._written[name], self._key(name), self._check_not_stopped
+        if staged is not None:
+            destination, _, folder = staged.file.folder.rpartition("/")
+            if destination == self._address:
+                source = self._key(f"{folder}/{staged.file.name}")
+                try:
+                    return uploads.move(self._store, source, key, staged.file.size_bytes, check)
+                except FileNotFoundError:
+                    raise staged.lost_error("it is missing") from None
+            staged.fetch(path)
+        file = uploads.upload(self._files, path, key, check, **self._upload_options)
         path.unlink()
         return file
 
@@ -222,7 +218,7 @@ class StoreDestination:
         sizes: dict[str, int] = {}
         for info in entries:
             name = info["name"].removeprefix(f"{self._path}/").rstrip("/")
-            if name == folder:  # an object can mark the folder itself
+            if name == folder or STAGING.fullmatch(name):  # an object can mark the folder itself
                 continue
             if info["type"] == "directory" and "=" in name.rpartition("/")[2]:
                 sizes |= self._list_all(name)

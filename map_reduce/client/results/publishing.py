@@ -18,10 +18,13 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.errors import OutputError
 from map_reduce.writers.formats import COMPRESSIONS, FORMATS
+
+if TYPE_CHECKING:
+    from map_reduce.client.results.staged_files import ReachableFile
 
 MANIFEST = ".saving"
 """The name of the manifest."""
@@ -51,8 +54,13 @@ class Destination(Protocol):
     def new(self, name: str) -> Path:
         """Return the path to write the file that will have this name."""
 
-    def complete(self, name: str, *, has_header: bool = False) -> None:
-        """Note that this file is complete, and whether its first row has the names of columns."""
+    def complete(
+        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+    ) -> None:
+        """Note that this file is complete, and whether its first row has the names of columns.
+
+        If it is ``staged``, only its outline was written at its path.
+        """
 
     def publish(self) -> list[Any]:
         """Give all files their names, and return their paths or addresses, in order."""

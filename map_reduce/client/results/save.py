@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce.client.results.fetch import ResultPairs, fetch_result
 from map_reduce.client.results.publishing import Destination
@@ -36,6 +36,9 @@ from map_reduce.writers.formats import (
 )
 from map_reduce.writers.text import encode_lines
 from map_reduce.writers.unwritable import unwritable_error
+
+if TYPE_CHECKING:
+    from map_reduce.client.results.staged_files import Outlines
 
 NamedFiles = Iterable[tuple[str, Path]]
 """The final names of files, and where they are written."""
@@ -253,7 +256,12 @@ def gets_header(parts: list[OutputPart], format: str, header: Header, rule: Colu
 
 
 def align_if_needed(
-    written: NamedFiles, parts: list[OutputPart], format: str, header: Header, rule: ColumnRule
+    written: NamedFiles,
+    parts: list[OutputPart],
+    format: str,
+    header: Header,
+    rule: ColumnRule,
+    outlines: Outlines | None = None,
 ) -> NamedFiles:
     """Give the files of these parts the same columns and their header. Raises as
     :func:`save_task_files`."""
@@ -262,14 +270,14 @@ def align_if_needed(
         is_needed = bool(header) or any(part.ends_with_columns for part in parts)
     else:
         is_needed = (kind != "text" and len(parts) > 1) or (
-            kind == "csv" and header not in (None, True)
+            kind == "csv" and (header not in (None, True) or bool(outlines))
         )
     if is_needed:
         from map_reduce.client.results.alignment import align_parts  # late: it imports csv
 
         written = [*written]
         files = {path: part for (_, path), part in zip(written, parts, strict=True)}
-        align_parts(files, format, header, rule)
+        align_parts(files, format, header, rule, outlines)
     return written
 
 
@@ -280,11 +288,12 @@ def _fetch_parts(
     for number, part in enumerate(parts):
         name = part_name(number, format)
         path = destination.new(name)
-        _fetch_part(part, path, session)
+        fetch_part(part, path, session)
         yield name, path
 
 
-def _fetch_part(part: OutputPart, path: Path, session: Session) -> None:
+def fetch_part(part: OutputPart, path: Path, session: Session) -> None:
+    """Put the contents of a part at this path. Raises as :func:`save_task_files`, and OSError."""
     path.write_bytes(part.inline)
     if part.ref is not None:
         own = path.stat()

@@ -108,6 +108,17 @@ def read_rows(path: Path, packing: str) -> Generator[list[str], None, None]:
             yield from csv.reader(text)
 
 
+def read_raw_row(file: Any) -> bytes:
+    """Read the bytes of the next row, which can have several lines."""
+    lines, quotes = [], 0
+    while line := file.readline():
+        lines.append(line)
+        quotes += line.count(b'"')
+        if quotes % 2 == 0:
+            break
+    return b"".join(lines)
+
+
 def unpack(file: Any, packing: str) -> Any:
     """Return a file from which the uncompressed bytes of this one are read."""
     if packing == "gz":

@@ -24,6 +24,9 @@ from map_reduce.readers.storage import local
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
 
+STAGING = re.compile(r"\.staging-\d+-[0-9a-f]{24}")
+"""The name of a folder into which the tasks of a running ``save`` put their files."""
+
 
 def expand_pattern(path: str) -> list[str]:
     """Return the file itself if it exists, or else the files that match the pattern, by name and
@@ -86,13 +89,13 @@ def refuse_half_saved(folder: str) -> None:
 
 def list_partitioned(folder: str | Path) -> list[str]:
     """Return the names in a folder. A folder such as ``year=2026`` stands for its contents, and the
-    name of any other folder ends with a slash. Raises OSError."""
+    name of any other folder ends with a slash. Staging folders are left out. Raises OSError."""
     names = []
     with os.scandir(folder) as entries:
         for entry in entries:
             if "=" in entry.name and entry.is_dir(follow_symlinks=False):
                 names += [f"{entry.name}/{name}" for name in list_partitioned(entry.path)]
-            else:
+            elif not STAGING.fullmatch(entry.name):
                 names.append(f"{entry.name}/" if entry.is_dir() else entry.name)
     return names
 

@@ -1,0 +1,175 @@
+"""Makes and removes staging folders, and reaches the files that tasks have put there.
+
+``execution/pipeline/staging.py`` is the side of the tasks. Until a staged file is published, its
+outline takes its place in this process. The file itself is fetched only if it must be changed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import logging
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from map_reduce.client.inputs.finding.local_search import STAGING
+from map_reduce.errors import InputError, OutputError
+from map_reduce.execution.pipeline.staging import TOKEN, StagedFile
+from map_reduce.messages import Storage
+from map_reduce.readers.storage.local import is_address
+
+if TYPE_CHECKING:
+    from map_reduce.readers.storage.store import RemoteStore
+
+log = logging.getLogger(__name__)
+
+ABANDONED_AFTER_S = 7 * 24 * 3600
+"""Without locks, a staging folder of this age is taken for that of a script that was killed."""
+
+
+class ReachableFile(NamedTuple):
+    """A staged file, with the options for its store."""
+
+    file: StagedFile
+    storage: Storage
+
+    def fetch(self, path: Path) -> None:
+        """Put the file at this path, without a copy if possible. Raises OutputError, OSError."""
+        file = self.file
+        path.unlink()
+        try:
+            if is_address(file.folder):
+                _open_store(f"{file.folder}/{file.name}", self.storage).download(str(path))
+            else:
+                _take(Path(file.folder, file.name), path)
+        except (FileNotFoundError, InputError) as error:
+            raise self.lost_error(getattr(error, "strerror", None) or str(error)) from None
+        if (size_bytes := path.stat().st_size) != file.size_bytes:
+            raise self.lost_error(f"it has {size_bytes} of {file.size_bytes} bytes")
+
+    def lost_error(self, reason: str) -> OutputError:
+        return OutputError(
+            f"a task has written a file into {self.file.folder}, but it cannot be read there "
+            f"({reason}). Another save can have deleted it. Run the pipeline again"
+        )
+
+
+class Outlines(dict[Path, ReachableFile]):
+    """The local files that are only outlines, each with the file that it stands for."""
+
+    def fetch(self, path: Path) -> None:
+        """Replace a file with the whole one, if it is an outline. Raises OutputError, OSError."""
+        if path in self:
+            self.pop(path).fetch(path)
+
+
+def _take(source: Path, target: Path) -> None:
+    try:
+        os.link(source, target)  # if the save fails, it can be repeated
+    except OSError as error:
+        (shutil.copyfile if error.errno == errno.EXDEV else os.rename)(source, target)
+
+
+def _open_store(address: str, storage: Storage) -> RemoteStore:
+    from map_reduce.readers.storage import remote  # late: few runs save in a store
+
+    return remote.open_store(address, storage)
+
+
+@contextlib.contextmanager
+def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]:
+    """Make a staging folder with its token, and yield its path or address; "" if that fails.
+
+    Those of killed scripts are removed first. The caller removes the new one.
+    """
+    folder = f"{destination}/.staging-{int(time.time())}-{os.urandom(12).hex()}"
+    with contextlib.ExitStack() as locks:
+        try:
+            if is_address(folder):
+                _make_in_store(folder, storage, mode)
+            else:
+                _make_on_disk(Path(folder), mode, locks)
+        except Exception as error:  # noqa: BLE001  the script then writes the files, or says why not
+            log.info("tasks cannot write into %s: %s", destination, type(error).__name__)
+            remove_staging(folder, storage)
+            folder = ""
+        yield folder
+
+
+def _make_on_disk(folder: Path, mode: str, locks: contextlib.ExitStack) -> None:
+    for other in folder.parent.iterdir():
+        if STAGING.fullmatch(other.name) and _is_abandoned_on_disk(other, mode):
+            remove_staging(str(other), Storage())
+    folder.mkdir(0o700)
+    token = locks.enter_context(open(folder / TOKEN, "xb"))  # noqa: SIM115
+    with contextlib.suppress(OSError):  # some network file systems have no locks
+        fcntl.flock(token, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _is_abandoned_on_disk(folder: Path, mode: str) -> bool:
+    try:
+        with open(folder / TOKEN, "r+b") as token:
+            fcntl.flock(token, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False
+    except OSError:
+        return _is_obsolete(folder.name, mode)
+    return True
+
+
+def _is_obsolete(name: str, mode: str) -> bool:
+    """Only saves that append can run side by side, and all keep their files."""
+    return mode != "append" or time.time() - int(name.split("-")[1]) > ABANDONED_AFTER_S
+
+
+def _make_in_store(folder: str, storage: Storage, mode: str) -> None:
+    store, destination = _open_store(folder, storage), folder.rpartition("/")[0]
+    store.ask("pipe_file", f"{store.path}/{TOKEN}", b"map-reduce").wait()
+    store.ask("cat_file", f"{store.path}/{TOKEN}", start=0, end=1).wait()  # a copy needs this right
+    for entry in store.ask("ls", store.path.rpartition("/")[0] or "/", detail=True).wait():
+        name = entry["name"].rstrip("/").rpartition("/")[2]
+        if STAGING.fullmatch(name) and not folder.endswith(name) and _is_obsolete(name, mode):
+            remove_staging(f"{destination}/{name}", storage)
+
+
+def remove_staging(folder: str, storage: Storage) -> None:
+    """Delete a staging folder, if it is there. The token goes first, so tasks add nothing more."""
+    if not STAGING.fullmatch(folder.rpartition("/")[2]):
+        return
+    try:
+        if is_address(folder):
+            _remove_from_store(_open_store(folder, storage))
+        elif os.path.isdir(folder):
+            Path(folder, TOKEN).unlink(missing_ok=True)
+            shutil.rmtree(folder, ignore_errors=True)  # a task can be adding a file just now
+            if os.path.isdir(folder):
+                shutil.rmtree(folder)
+    except Exception as error:  # noqa: BLE001  the next save there tries again
+        log.warning("%s could not be deleted: %s", folder, type(error).__name__)
+
+
+def _remove_from_store(store: RemoteStore) -> None:
+    from map_reduce.readers.storage import uploads
+    from map_reduce.readers.storage.store import OBJECT_STORES
+
+    try:
+        keys = [entry["name"] for entry in store.ask("ls", store.path, detail=True).wait()]
+    except FileNotFoundError:
+        return
+    if (token := f"{store.path}/{TOKEN}") in keys:
+        store.files.rm_file(token)
+    if store.address.partition("://")[0] not in OBJECT_STORES:
+        store.files.rm(store.path, recursive=True)
+        return
+    with contextlib.suppress(PermissionError):  # this needs a right of its own
+        uploads.abort_uploads(store.files, store.path)
+    with contextlib.suppress(FileNotFoundError):  # there was only the token
+        entries = store.ask("ls", store.path, detail=True).wait()
+        deletions = [store.ask("rm_file", entry["name"], seconds=600) for entry in entries]
+        for deletion in deletions:
+            deletion.wait()

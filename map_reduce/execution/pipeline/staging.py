@@ -1,0 +1,270 @@
+"""Puts the files of a task into the destination of ``save``, where the script only publishes them.
+
+Before the run, the script makes a hidden *staging folder* with a random name in the destination,
+and puts a token into it (``client/results/staged_files.py``). A task writes its output as always.
+If it then finds the token, it moves its files there, and its part only lists them::
+
+    out/.staging-…/token
+    out/.staging-…/<random name>      one for each file of each attempt
+
+Only the parts of committed attempts reach the script, so all other files go with the folder. If
+anything fails here, the output is still whole, and is stored like any other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.execution.pipeline import partitions
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.messages.splits import Storage
+from map_reduce.messages.work import OutputPart
+from map_reduce.readers.storage.local import is_address
+from map_reduce.util.running_task import running_task
+from map_reduce.writers.columns import PIPELINE, columns_of_names, name_columns
+from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.formats import Header, look_up_format
+
+log = logging.getLogger(__name__)
+
+TOKEN = "token"
+
+PIECE_BYTES = 1 << 20
+
+OtherHeader = tuple[str, ...] | Literal[False] | None
+"""The names that a CSV file has instead of those of its columns, or False if it has no header."""
+
+_unreachable: set[str] = set()
+"""The staging folders in stores whose token this process has not found. Asking can take long."""
+
+
+class Staging(msgspec.Struct, frozen=True):
+    """What tasks need to know of a destination.
+
+    Attributes:
+        folder: the absolute path or the address of the staging folder.
+        host: the name of the script's machine.
+    """
+
+    folder: str
+    storage: Storage
+    header: OtherHeader
+    host: str
+
+
+class StagedFile(msgspec.Struct, frozen=True, array_like=True):
+    """A file in a staging folder. Its part describes it, but has no contents.
+
+    Attributes:
+        partition: its final folder, such as ``year=2026/``, or "".
+        outline: a small file of the same format and columns, which the script reads instead.
+    """
+
+    folder: str
+    name: str
+    size_bytes: int
+    partition: str
+    part: OutputPart
+    header: OtherHeader
+    outline: bytes
+
+
+def to_other_header(header: Header) -> OtherHeader:
+    """Return the argument of ``save`` in a form that can be compared."""
+    if header is None or header is True:
+        return None
+    return False if header is False else tuple(header)
+
+
+class StagingWriter:
+    """Acts as the writer that ``open_writer`` returns, and stages its files at the end."""
+
+    def __init__(
+        self,
+        staging: Staging,
+        open_writer: Callable[[Path, bool], ResultWriter],
+        path: Path,
+        digests: bool,
+    ) -> None:
+        self._writer = open_writer(path, digests)
+        self._staging, self._output, self._digests = staging, path, digests
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._writer, name)
+
+    def finish(self) -> OutputPart:
+        """Return the part, which lists the staged files if there are any."""
+        part = self._writer.finish()
+        if part.ref is None or self._staging.folder in _unreachable:  # a small part is not worth it
+            return part
+        try:
+            files = self._stage(part)
+        except Exception as error:  # noqa: BLE001  each store has its own errors
+            reason = type(error).__name__  # its text can contain credentials
+            log.debug("%s cannot be used here: %s", self._staging.folder, reason)
+            return part
+        self._output.unlink()
+        with contextlib.closing(ResultWriter(self._output, digests=self._digests)) as writer:
+            writer.add_pickled([(msgspec.msgpack.encode(files), part.records)])
+            listing = writer.finish()
+        return replace(part, inline=listing.inline, ref=listing.ref, is_staged=True)
+
+    def _stage(self, whole: OutputPart) -> list[StagedFile]:
+        staging, path = self._staging, self._output.with_name(f"{self._output.name}.staged")
+        place = _StorePlace(staging) if is_address(staging.folder) else _FolderPlace(staging)
+        files = []
+        try:
+            for partition, written in self._cut(whole, path):
+                part, header = _apply_header(path, written, staging.header)
+                name, size_bytes = os.urandom(12).hex(), path.stat().st_size
+                outline = _make_outline(path, part)
+                place.put(path, name)
+                path.unlink()
+                files.append(
+                    StagedFile(staging.folder, name, size_bytes, partition, part, header, outline)
+                )
+        finally:
+            path.unlink(missing_ok=True)
+        return files
+
+    def _cut(self, whole: OutputPart, path: Path) -> Iterator[tuple[str, OutputPart]]:
+        """Put each file of the output at this path in turn, and yield its partition and part."""
+        if not partitions.partition_names([whole]):
+            link_or_copy(self._output, path)
+            yield "", replace(whole, ref=None)
+            return
+        with open(self._output, "rb") as output:
+            for file in partitions.list_files(output):
+                partitions.copy_file(file, output, path)
+                yield file.folder, file.part
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Give a file a second name, or else copy it. Raises OSError."""
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)
+
+
+def _apply_header(
+    path: Path, part: OutputPart, header: OtherHeader
+) -> tuple[OutputPart, OtherHeader]:
+    """Give a CSV file the user's header if that fits. Returns its part, and the header it has."""
+    if header is None or look_up_format(part.form).kind != "csv":
+        return part, None
+    from map_reduce.execution.reduce import csv_files  # late: it imports csv
+    from map_reduce.writers.csv_results import FileColumns
+
+    columns = part.columns or columns_of_names(csv_files.read_csv_header(path, part.packing))
+    names = name_columns(columns, PIPELINE)
+    if header and len(header) != len(names):
+        return part, None
+    format, written = f"{part.form}.{part.packing}", FileColumns([columns], [0, part.records])
+    running_task().keep_alive()
+    csv_files.rewrite_csv(path, format.rstrip("."), written, names, header or None, has_header=True)
+    return replace(part, columns=tuple(names)), header
+
+
+def _make_outline(path: Path, part: OutputPart) -> bytes:
+    """Return the footer of Parquet, the first row of CSV, or the first byte of other text."""
+    from map_reduce.execution.reduce import csv_files  # late: it imports csv
+
+    kind = look_up_format(part.form).kind
+    with open(path, "rb") as file:
+        if kind == "parquet":
+            end = file.seek(-8, os.SEEK_END)  # the footer's length and a mark end the file
+            file.seek(end - int.from_bytes(file.read(4), "little"))
+            return b"PAR1" + file.read()
+        text = csv_files.unpack(file, part.packing)
+        data: bytes = csv_files.read_raw_row(text) if kind == "csv" else text.read(1)
+    if not part.packing:
+        return data
+    packer = make_compressor(part.packing)
+    return packer.compress(data) + packer.flush()
+
+
+class _FolderPlace:
+    """A staging folder on a disk. Its files get the owner and the permissions of the token, so they
+    are like those that the script writes. It raises OSError."""
+
+    def __init__(self, staging: Staging) -> None:
+        self._folder = Path(staging.folder)
+        self._token = (self._folder / TOKEN).stat()
+        self._is_remote = staging.host != os.uname().nodename
+
+    def put(self, path: Path, name: str) -> None:
+        target, token = self._folder / name, self._token
+        try:
+            if not self._link(path, target):
+                self._copy(path, target)
+            if target.stat().st_mode != token.st_mode:
+                target.chmod(token.st_mode)
+        except OSError:
+            target.unlink(missing_ok=True)  # the disk can be full
+            raise
+
+    def _has_right_owner(self, path: Path) -> bool:
+        status = path.stat()
+        return (status.st_uid, status.st_gid) == (self._token.st_uid, self._token.st_gid)
+
+    def _link(self, path: Path, target: Path) -> bool:
+        if self._is_remote or not self._has_right_owner(path):
+            return False
+        try:
+            os.link(path, target)
+        except OSError:
+            return False
+        return True
+
+    def _copy(self, path: Path, target: Path) -> None:
+        with open(path, "rb") as source, open(target, "xb") as copy:
+            if not self._has_right_owner(target):
+                os.fchown(copy.fileno(), self._token.st_uid, self._token.st_gid)
+            while data := source.read(PIECE_BYTES):
+                running_task().keep_alive()
+                copy.write(data)
+            if self._is_remote:  # the file must outlive this machine
+                copy.flush()
+                os.fsync(copy.fileno())
+
+
+class _StorePlace:
+    """A staging folder in a store. It raises what the library of the store raises."""
+
+    def __init__(self, staging: Staging) -> None:
+        from map_reduce.readers.storage import remote  # late: few runs save in a store
+
+        try:
+            running_task().keep_alive()
+            self._store = remote.open_store(staging.folder, staging.storage)
+            self._ask_owner(TOKEN)
+        except Exception:
+            _unreachable.add(staging.folder)
+            raise
+
+    def put(self, path: Path, name: str) -> None:
+        from map_reduce.readers.storage import uploads
+
+        files, key = self._store.files, f"{self._store.path}/{name}"
+        uploads.upload(files, path, key, running_task().keep_alive).commit()
+        try:
+            owner = self._ask_owner(TOKEN)  # the save can have ended meanwhile
+            if owner is not None and self._ask_owner(name) != owner:
+                raise PermissionError(f"{name} belongs to another user")
+        except OSError:
+            files.rm_file(key)
+            raise
+
+    def _ask_owner(self, name: str) -> Any:
+        """Return the owner of a file, if the store has owners."""
+        return self._store.ask("info", f"{self._store.path}/{name}").wait().get("owner")
