@@ -2,6 +2,7 @@
 
 #include "keys.h"
 #include "dates.h"
+#include "decimals.h"
 #include "lines.h"
 
 /* Longer tuples are left to pickle, which writes a text only once if many keys share it. */
@@ -41,8 +42,9 @@ accept_part(const char *item, NumberTypes *types, size_t position)
     case TEXT:
     case SHORT_BYTES:
     case BYTES:
-    case DATE_OPCODE:
         return 1;
+    case DATE_OPCODE:
+        return !is_decimal_item(item);
     case INT1:
     case INT2:
     case INT4:

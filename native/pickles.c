@@ -2,6 +2,7 @@
 
 #include "pickles.h"
 #include "dates.h"
+#include "decimals.h"
 #include "lines.h"
 
 static uint64_t
@@ -36,7 +37,7 @@ bytes_of_scalar(const char *item)
     }
     switch ((unsigned char)*item) {
     case DATE_OPCODE:
-        return bytes_of_date(item);
+        return is_decimal_item(item) ? bytes_of_decimal(item) : bytes_of_date(item);
     case SHORT_BYTES:
         return 2 + (size_t)(unsigned char)item[1];
     case TEXT:
@@ -81,7 +82,7 @@ scalar_at(const char *at, const char *end, size_t *bytes)
     int kind;
     switch ((unsigned char)*at) {
     case DATE_OPCODE:
-        kind = has_date(at, end) ? OTHERS : NO_ITEM;
+        kind = has_date(at, end) || has_decimal(at, end) ? OTHERS : NO_ITEM;
         break;
     case TEXT:
         kind = left < 5 ? NO_ITEM : TEXTS;
@@ -283,7 +284,7 @@ value_of_item(const char *item)
     case EMPTY_DICT:
         return read_item(&item, NULL);
     case DATE_OPCODE:
-        return value_of_date(item);
+        return is_decimal_item(item) ? value_of_decimal(item) : value_of_date(item);
     case SHORT_TEXT:
     case TEXT:
         text = text_of_item(item, &bytes);
@@ -677,7 +678,7 @@ write_text(OutBuffer *out, PyObject *text)
 }
 
 static int
-write_fixed_size(OutBuffer *out, PyObject *value)
+write_short_item(OutBuffer *out, PyObject *value)
 {
     if (make_room(out, DATE_BYTES_MAX) < 0) {
         return -1;
@@ -705,7 +706,7 @@ write_fixed_size(OutBuffer *out, PyObject *value)
         return 1;
     }
     if (value != Py_None && !PyBool_Check(value)) {
-        return 0;
+        return make_room(out, DECIMAL_BYTES_MAX) < 0 ? -1 : put_decimal(&out->to, value);
     }
     *out->to++ = (char)(value == Py_None ? NONE : value == Py_True ? TRUE : FALSE);
     return 1;
@@ -720,5 +721,5 @@ write_item(OutBuffer *out, PyObject *value)
     if (PyBytes_CheckExact(value)) {
         return write_data(out, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value), SHORT_BYTES, BYTES);
     }
-    return write_fixed_size(out, value);
+    return write_short_item(out, value);
 }

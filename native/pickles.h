@@ -9,8 +9,8 @@
  * Most of the time is spent on the objects, which lie all over memory, not on the bytes. So each object is
  * prefetched (PREFETCH_DISTANCE) and read only once.
  *
- * An *item* is the pickle of one plain value: text, bytes, a number, None, a date, or a tuple, list or dict of these.
- * It begins with an opcode that gives its kind and its end, and refers to nothing before it. So items can be moved,
+ * An *item* is the pickle of one plain value: text, bytes, a number, None, a date, a Decimal, or a tuple, list or
+ * dict of these. Its first bytes give its kind and its end, and it refers to nothing before it. So items can be moved,
  * sorted and written again unchanged, and an object is created only if the value is needed (pairs.h).
  */
 

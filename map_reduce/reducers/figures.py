@@ -16,7 +16,7 @@ Pickles of jobs and of map outputs name the classes of this module.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -25,21 +25,26 @@ from map_reduce.reducers.batching import in_batches
 from map_reduce.reducers.ready_made import (
     COUNT,
     COUNT_DISTINCT,
+    MEAN,
+    SUM,
     Part,
     Reducer,
     SeveralValues,
     _CountPart,
 )
 from map_reduce.util import text_traps
+from map_reduce.util.native import kinds_of
 
 ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
-"""For parts that are not merged. Fewer rows are sent faster as they are."""
+"""Fewer rows are sent faster as they are. The upper limit is for parts that are not merged."""
 
 CHECKED_VALUES_MAX = 1024
 """A worker looks for numerals in about this many values of a figure that ranks them."""
 
 NO_ROW = None
 """A value that stands for no row. It makes a group exist."""
+
+_ROWS = frozenset((tuple,))
 
 
 class Figure(NamedTuple):
@@ -60,6 +65,11 @@ class Figure(NamedTuple):
     @property
     def combines(self) -> bool:
         return isinstance(self.reducer, Reducer) and self.reducer.combines
+
+    @property
+    def of_nothing(self) -> int | None:
+        """Its result for no values."""
+        return 0 if self.reducer is COUNT or self.reducer is COUNT_DISTINCT else None
 
     @property
     def ranks(self) -> bool:
@@ -89,6 +99,12 @@ class FiguresReducer(Reducer):
         self._merges_parts = all(combining)
         self.combines = self._merges_parts or any(combining)
         self._unchecked = [CHECKED_VALUES_MAX * figure.ranks for figure in figures]
+        # The part of a mean also serves the sum of the same values.
+        self._averaged = {figure.position for figure in figures if figure.reducer is MEAN}
+        self._steps = [  # for the loop that runs for each key
+            (at, one.name, one.position, one.skips_none, _as_function(one.reducer), one.ranks)
+            for at, one in enumerate(figures)
+        ]
 
     def __repr__(self) -> str:
         return f"the figures {', '.join(figure.name for figure in self.figures)}"
@@ -102,10 +118,28 @@ class FiguresReducer(Reducer):
         return any(not isinstance(one, Reducer) or one.calls_functions for one in reducers)
 
     def __call__(self, key: object, values: Any) -> dict[str, Any]:
-        return {
-            figure.name: _compute(figure, key, self._values_for(number, values))
-            for number, figure in enumerate(self.figures)
-        }
+        has_only_rows = type(values) is list and kinds_of(values) == _ROWS
+        results: dict[str, Any] = {}
+        for number, name, position, skips_none, compute, checks in self._steps:
+            if not has_only_rows or (checks and self._unchecked[number] > 0):
+                own = self._values_for(number, values)
+            elif position is None:
+                results[name] = len(values)
+                continue
+            else:
+                own = []
+                for row in values:
+                    if (value := row[position]) is not None or not skips_none:
+                        own.append(value)
+            try:
+                results[name] = compute(key, own) if own else self.figures[number].of_nothing
+            except TypeError as error:
+                figure = self.figures[number]
+                if not isinstance(figure.reducer, Reducer):
+                    raise
+                message = f"the figure {name!r}: {error}{_advise(figure, str(error))}"
+                raise TypeError(message) from error.__cause__
+        return results
 
     def _values_for(self, number: int, values: Any) -> list[Any]:
         """Return a new list with the values of one figure. It is on disk if these are."""
@@ -114,14 +148,14 @@ class FiguresReducer(Reducer):
             return on_disk
         _, _, position, skips_none, _ = self.figures[number]
         own: list[Any] = []
-        for kind, run in groupby(values, type):
+        for kind, run in _by_kind(values):
             if kind is _FiguresPart:
                 for part in run:
                     own += part.content[number]
             elif kind is not tuple:
                 continue  # NO_ROW
             elif position is None:
-                own.append(_CountPart(len(list(run))))
+                own.append(_CountPart(len(run)))
             elif skips_none:
                 own += [value for row in run if (value := row[position]) is not None]
             else:
@@ -138,6 +172,8 @@ class FiguresReducer(Reducer):
         text_traps.tell(text_traps.check_ranking(cells, figure.column or None, where))
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        if len(values) < ROWS_PER_PART_MIN and kinds_of(values) == _ROWS:
+            return SeveralValues(values)
         if self._merges_parts:
             return self._make_part(key, list(values))
         parts = SeveralValues()
@@ -149,29 +185,36 @@ class FiguresReducer(Reducer):
 
     def _make_part(self, key: Any, values: list[Any]) -> _FiguresPart:
         lists = []
-        whole: dict[tuple[int | None, bool], list[Any]] = {}  # a shared list is pickled once
+        shared: dict[tuple[Any, ...], list[Any]] = {}  # such a list is made and pickled once
         for number, figure in enumerate(self.figures):
-            own = self._values_for(number, values)
-            if not figure.combines:
-                own = whole.setdefault((figure.position, figure.skips_none), own)
-            elif len(own) > 1:
-                own = [figure.reducer.combine(key, own)]
-            lists.append(own)
+            combiner = figure.reducer if figure.combines else None
+            combiner = MEAN if combiner is SUM and figure.position in self._averaged else combiner
+            content = figure.position, figure.skips_none, id(combiner)
+            if content not in shared:
+                own = self._values_for(number, values)
+                is_combined = combiner is not None and len(own) > 1
+                shared[content] = [combiner.combine(key, own)] if is_combined else own
+            lists.append(shared[content])
         return _FiguresPart(lists)
 
 
-def _compute(figure: Figure, key: Any, values: list[Any]) -> Any:
-    reducer = figure.reducer
-    if not values:
-        return 0 if reducer is COUNT or reducer is COUNT_DISTINCT else None
-    if not isinstance(reducer, Reducer):
+def _by_kind(values: list[Any]) -> list[tuple[type, list[Any]]]:
+    """Return the runs of values that have the same type."""
+    if kinds_of(values) == _ROWS:
+        return [(tuple, values)]
+    return [(kind, list(run)) for kind, run in groupby(values, type)]
+
+
+def _as_function(reducer: Any) -> Callable[[Any, list[Any]], Any]:
+    """Return the quickest way to call a reducer. An iterator that it returns becomes a list."""
+    if isinstance(reducer, Reducer):
+        return reducer.__call__
+
+    def compute(key: Any, values: list[Any]) -> Any:
         result = reducer(key, values)
         return list(result) if isinstance(result, Iterator) else result
-    try:
-        return reducer(key, values)
-    except TypeError as error:
-        message = f"the figure {figure.name!r}: {error}{_advise(figure, str(error))}"
-        raise TypeError(message) from error.__cause__
+
+    return compute
 
 
 def _advise(figure: Figure, problem: str) -> str:

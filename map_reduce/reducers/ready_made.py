@@ -6,18 +6,19 @@ in this module, so these keep their names and their place.
 
 from __future__ import annotations
 
+import decimal
 import importlib
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from itertools import chain
+from itertools import chain, groupby
 from numbers import Real
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.batching import BATCH_SIZE, LazyValues, as_list, in_batches
-from map_reduce.reducers.decimal_runs import DecimalRun, unpack_runs
+from map_reduce.reducers.decimal_runs import RUN_LENGTH_MIN, RUNS, add_unrounded, pack_run, unpack_runs
 from map_reduce.reducers.float_sums import expand_sum, fraction_sum, nearest_float, round_sum
 from map_reduce.reducers.number_types import (
     NOT_ADDABLE,
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 _INTS = frozenset((int, bool))
 
 _FLOATS = frozenset((float,))
+
+_DECIMALS = frozenset((decimal.Decimal,))
 
 _ADVICE = "cannot be added up; leave it out, or make it a number first"
 
@@ -147,10 +150,12 @@ def _has_natural_order(values: Iterable[Any]) -> bool:
     return len(kinds) == 1 and kinds <= PLAIN
 
 
-def _simple_sum(values: list[Any]) -> float | None:
-    """Return the sum of only ints, or the rounded exact sum of only floats. None if the values are
-    anything else, or if the sum is not finite."""
+def _simple_sum(values: list[Any]) -> Any:
+    """Return the exact sum of only ints or only Decimals, or the rounded exact sum of only floats.
+    None if the values are anything else, or if they have no such sum."""
     kinds = kinds_of(values)
+    if kinds == _DECIMALS:
+        return add_unrounded(values)
     if kinds != _FLOATS:
         return sum(values) if kinds == {int} else None
     try:
@@ -170,7 +175,7 @@ class _Total(NamedTuple):
 
     ``exact`` is the sum of the ints (a Fraction if it includes floats that overflow). ``floats``
     are several floats that together are the sum of the floats, or None if there were none.
-    ``others`` are all other values, in order; a :class:`DecimalRun` there stands for several.
+    ``others`` are all other values, in order; a run of Decimals there stands for several.
     """
 
     values: int
@@ -192,6 +197,8 @@ def _add_up(values: Sequence[Any]) -> _Total:
         return _Total(len(values), sum(map(int, values)), None, ())
     if kinds == _FLOATS:
         return _Total(len(values), *expand_sum(values), ())
+    if kinds == _DECIMALS:
+        return _Total(len(values), 0, None, tuple(values))
     count = 0
     exact: int | Fraction = 0
     floats: list[float] = []
@@ -220,6 +227,19 @@ def _add_up(values: Sequence[Any]) -> _Total:
         return _Total(count, exact, None, tuple(others))
     overflown, expansion = expand_sum(floats)
     return _Total(count, exact + overflown, expansion, tuple(others))
+
+
+def _add_up_early(values: Sequence[Any]) -> _Total:
+    """Return :func:`_add_up` for a combiner, with runs in place of Decimals."""
+    total = _add_up(_flatten(values))
+    if len(total.others) < RUN_LENGTH_MIN:
+        return total
+    if kinds_of(total.others) == _DECIMALS:
+        return total._replace(others=pack_run(total.others))
+    others: list[Any] = []
+    for kind, alike in groupby(total.others, type):
+        others += pack_run(list(alike)) if kind is decimal.Decimal else alike
+    return total._replace(others=tuple(others))
 
 
 def _add_up_all(values: Iterable[Any]) -> _Total:
@@ -255,8 +275,6 @@ def _widen_floats(total: _Total) -> _Total:
 def _enough_digits(total: _Total) -> AbstractContextManager[object]:
     """Return a context in which Decimals are added exactly, if one of them has more digits than the
     current precision. A column of Parquet can have 38 or 76, but Python rounds to 28 by default."""
-    import decimal  # late: few jobs need it
-
     def numbers() -> Iterator[decimal.Decimal]:
         decimals = (value for value in total.others if isinstance(value, decimal.Decimal))
         return filter(decimal.Decimal.is_finite, decimals)
@@ -280,7 +298,7 @@ class _Adding(Reducer):
         if type(values) is list and (added := _simple_sum(values)) is not None:
             return self._simple_result(added, len(values))
         total = _add_up_all(values)
-        if DecimalRun in map(type, total.others):
+        if not RUNS.isdisjoint(map(type, total.others)):
             start = total.exact if total.floats is None else round_sum(total.exact, total.floats)
             total = total._replace(others=unpack_runs(total.others, start))
         total = _widen_floats(total)
@@ -311,7 +329,7 @@ class _Adding(Reducer):
         return added
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        return _TotalPart(tuple(_add_up(_flatten(values))))
+        return _TotalPart(tuple(_add_up_early(values)))
 
 
 class _Sum(_Adding):
@@ -320,8 +338,8 @@ class _Sum(_Adding):
     Ints are added exactly, also those of numpy. If there are floats, the result is the float
     nearest to the exact sum (``math.fsum``): NaN if any value is NaN, and infinite if it is out of
     range. Other values that can be added (decimals, fractions, timedeltas, arrays) are added with
-    ``+``, in the order of the sequential run, and are not combined. Decimals that are longer than
-    the precision of the decimal context are added with as many digits as they need.
+    ``+``, in the order of the sequential run. Decimals that are longer than the precision of the
+    decimal context are added with as many digits as they need.
 
     Raises:
         TypeError: a value is None, a text or a collection, or cannot be added to the others.
@@ -336,7 +354,7 @@ class _Sum(_Adding):
         return added
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        total = _add_up(_flatten(values))
+        total = _add_up_early(values)
         if total.floats is None and not total.others:
             return total.exact
         return _TotalPart(tuple(total))
@@ -374,6 +392,8 @@ class _Count(Reducer):
     """The number of a key's values. Each value is replaced by 1 before grouping."""
 
     def __call__(self, key: object, values: Iterable[Any]) -> int:
+        if type(values) is list and _CountPart not in kinds_of(values):
+            return len(values)
         return sum(value.content if type(value) is _CountPart else 1 for value in values)
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
@@ -595,12 +615,12 @@ def _plain_items(values: Iterable[Any]) -> list[Any] | None:
     """Return the values of a list in memory, with those in its parts, if all have plain types."""
     if type(values) is not list:
         return None
-    if _DistinctPart in kinds_of(values):
-        items: list[Any] = []
-        for value in values:
-            items += value.content if type(value) is _DistinctPart else (value,)
-        values = items
-    return values if kinds_of(values) <= PLAIN else None
+    if _DistinctPart not in (kinds := kinds_of(values)):
+        return values if kinds <= PLAIN else None
+    items: list[Any] = []
+    for value in values:
+        items += value.content if type(value) is _DistinctPart else (value,)
+    return items if kinds_of(items) <= PLAIN else None
 
 
 def _identity(value: Any) -> Any:

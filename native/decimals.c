@@ -1,0 +1,62 @@
+/* See decimals.h. */
+
+#include "decimals.h"
+
+static const char TAIL[2] = "\x85R";
+
+/* The class, which is imported at its first use. NULL: an exception. */
+static PyObject *
+decimal_class(void)
+{
+    static PyObject *found;
+    if (found == NULL) {
+        PyObject *module = PyImport_ImportModule("decimal");
+        found = module == NULL ? NULL : PyObject_GetAttrString(module, "Decimal");
+        Py_XDECREF(module);
+    }
+    return found;
+}
+
+int
+put_decimal(char **at, PyObject *object)
+{
+    if (strcmp(Py_TYPE(object)->tp_name, "decimal.Decimal") != 0) {
+        return 0;
+    }
+    PyObject *class = decimal_class();
+    if (class != (PyObject *)Py_TYPE(object)) {
+        return class == NULL ? -1 : 0;
+    }
+    Py_ssize_t length;
+    PyObject *text = PyObject_Str(object);
+    const char *characters = text == NULL ? NULL : PyUnicode_AsUTF8AndSize(text, &length);
+    int written = characters == NULL ? -1 : length <= UINT8_MAX;
+    if (written > 0) {
+        char *to = (char *)memcpy(*at, DECIMAL_HEAD, DECIMAL_HEAD_BYTES) + DECIMAL_HEAD_BYTES;
+        *to++ = (char)length;
+        memcpy(to, characters, (size_t)length);
+        memcpy(to + length, TAIL, sizeof TAIL);
+        *at = to + length + sizeof TAIL;
+    }
+    Py_XDECREF(text);
+    return written;
+}
+
+int
+has_decimal(const char *at, const char *end)
+{
+    size_t left = (size_t)(end - at);
+    return left > DECIMAL_HEAD_BYTES && !memcmp(at, DECIMAL_HEAD, DECIMAL_HEAD_BYTES) && left >= bytes_of_decimal(at) &&
+           !memcmp(at + bytes_of_decimal(at) - sizeof TAIL, TAIL, sizeof TAIL);
+}
+
+PyObject *
+value_of_decimal(const char *item)
+{
+    PyObject *class = decimal_class();
+    const char *length = item + DECIMAL_HEAD_BYTES;
+    PyObject *text = class == NULL ? NULL : PyUnicode_DecodeUTF8(length + 1, (unsigned char)*length, NULL);
+    PyObject *value = text == NULL ? NULL : PyObject_CallOneArg(class, text);
+    Py_XDECREF(text);
+    return value;
+}
