@@ -323,6 +323,7 @@ add_pairs(Pairs *pairs, PyObject *arg, int is_final)
     if (pairs->made.bytes == NULL && init_out_buffer(&pairs->made) < 0) {
         return NULL;
     }
+    pairs->made.takes_decimals = 1;
     Py_ssize_t done = 0;
     while (done < PyList_GET_SIZE(arg)) {
         int taken = add_pair(pairs, PyList_GET_ITEM(arg, done), is_final);

@@ -620,6 +620,7 @@ int
 init_out_buffer(OutBuffer *out)
 {
     Py_ssize_t size = 1 << 12;
+    out->takes_decimals = 0;
     out->bytes = PyBytes_FromStringAndSize(NULL, size);
     if (out->bytes == NULL) {
         out->to = out->end = NULL;
@@ -706,7 +707,7 @@ write_short_item(OutBuffer *out, PyObject *value)
         return 1;
     }
     if (value != Py_None && !PyBool_Check(value)) {
-        return make_room(out, DECIMAL_BYTES_MAX) < 0 ? -1 : put_decimal(&out->to, value);
+        return !out->takes_decimals ? 0 : make_room(out, DECIMAL_BYTES_MAX) < 0 ? -1 : put_decimal(&out->to, value);
     }
     *out->to++ = (char)(value == Py_None ? NONE : value == Py_True ? TRUE : FALSE);
     return 1;

@@ -38,6 +38,7 @@ PyObject *value_of_pickle(const char *data, const char **end);
 typedef struct {
     PyObject *bytes;
     char *to, *end;
+    int takes_decimals; /* only for a shuffle: the cache knows stored items and results by their bytes */
 } OutBuffer;
 
 /* -1: there is no memory, and an exception. */

@@ -225,6 +225,7 @@ pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
         return NULL;
     }
     out.to += HEAD_BYTES;
+    out.takes_decimals = count == 3; /* keys, counts and values: a segment */
     Repeats repeats = {{NULL}, 0};
     Visited visited = {NULL, 0, 0};
     int written = 1;

@@ -19,6 +19,8 @@ import types
 import typing
 import weakref
 from collections.abc import Callable, Mapping
+from datetime import date
+from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -467,6 +469,8 @@ class IteratorReadingPickler(Pickler):
     """Pickles iterators as lists of their items, which it reads."""
 
     def reducer_override(self, value: Any) -> Any:
+        if type(value) is Decimal or type(value) is date:  # tables have millions of them
+            return NotImplemented
         if objects.is_pickled_as_list(type(value)):
             return list, (), None, iter(value)
         return Pickler.reducer_override(self, value)

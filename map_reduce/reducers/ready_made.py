@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.batching import BATCH_SIZE, LazyValues, as_list, in_batches
-from map_reduce.reducers.decimal_runs import RUN_LENGTH_MIN, RUNS, add_unrounded, pack_run, unpack_runs
+from map_reduce.reducers.decimal_runs import (
+    RUN_LENGTH_MIN,
+    RUNS,
+    add_unrounded,
+    pack_run,
+    unpack_runs,
+)
 from map_reduce.reducers.float_sums import expand_sum, fraction_sum, nearest_float, round_sum
 from map_reduce.reducers.number_types import (
     NOT_ADDABLE,
@@ -275,6 +281,7 @@ def _widen_floats(total: _Total) -> _Total:
 def _enough_digits(total: _Total) -> AbstractContextManager[object]:
     """Return a context in which Decimals are added exactly, if one of them has more digits than the
     current precision. A column of Parquet can have 38 or 76, but Python rounds to 28 by default."""
+
     def numbers() -> Iterator[decimal.Decimal]:
         decimals = (value for value in total.others if isinstance(value, decimal.Decimal))
         return filter(decimal.Decimal.is_finite, decimals)

@@ -7,7 +7,7 @@ from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
-from map_reduce.execution.shuffle.keys import PLAIN
+from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.util.column_names import find_name
 from map_reduce.util.nested import MISSING, find_nested
 
@@ -83,8 +83,10 @@ def frozen(value: Any) -> Any:
 
     Such a key is a tuple that begins with the type, which no tuple of the user's is likely to do.
     """
-    if type(value) in PLAIN:
+    if type(value) in FLAT:
         return value
+    if type(value) is dict and FLAT.issuperset(map(type, value.values())):
+        return dict, frozenset(value.items())
     if isinstance(value, tuple) and type(value).__eq__ is tuple.__eq__:
         return tuple(map(frozen, value))
     if isinstance(value, list):

@@ -33,12 +33,12 @@ from __future__ import annotations
 import pickle
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache
 from itertools import chain
 from numbers import Real
-from operator import is_
+from operator import eq, is_
 from typing import Any
 
 from map_reduce.errors import BadKeyError
@@ -48,6 +48,11 @@ from map_reduce.util.native import kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool, date))
 """Exact types whose values are their own form."""
+
+_OWN_UNLESS_NAN = PLAIN | {float, Decimal, datetime}
+
+FLAT = _OWN_UNLESS_NAN | {type(None)}
+"""The usual types of cells. Their values contain no other key."""
 
 PRIMES = (
     1_073_741_789,
@@ -63,6 +68,7 @@ PRIMES = (
 one chooses partitions. Each later one divides keys that the earlier ones put into the same part."""
 
 _INTS = frozenset((int, bool))
+_TUPLES = frozenset((tuple,))
 _PROBE_OF_INTS = hash(1 << 80)
 
 _PROBE = hash(("map-reduce", "a", b"map-reduce", 1 << 80))
@@ -162,8 +168,10 @@ def _choose_rule(kind: type) -> _Rule:
     if kind in _CONSTANTS:
         stand_in = _CONSTANTS[kind]
         return lambda key: stand_in
+    if kind is type:
+        return lambda key: _DICT if key is dict else _form_of_class(key)
     if issubclass(kind, type):
-        return lambda key: KeyStandIn(key, hash((key.__module__, key.__qualname__)))
+        return _form_of_class
     hash_method: Any = kind.__hash__
     if hash_method is tuple.__hash__:
         return _form_of_tuple
@@ -176,6 +184,14 @@ def _choose_rule(kind: type) -> _Rule:
     if hasattr(kind, "__dataclass_fields__"):
         return _dataclass_rule(kind)
     return _form_of_other
+
+
+def _form_of_class(key: type) -> KeyStandIn:
+    return KeyStandIn(key, hash((key.__module__, key.__qualname__)))
+
+
+_DICT = _form_of_class(dict)
+"""It is in the key of each row for ``distinct``."""
 
 
 def _form_of_other(key: Any) -> Any:
@@ -193,6 +209,9 @@ def _form_of_other(key: Any) -> Any:
 def _form_of_tuple(key: tuple[Any, ...]) -> Any:
     if PLAIN.issuperset(map(type, key)):
         return key
+    if tuple not in map(type, key):
+        flat = tuple([part if type(part) in PLAIN else canonical_form(part) for part in key])
+        return key if all(map(is_, flat, key)) else flat
     # Nested tuples, from the outermost in: each with its remaining items, and the forms of the
     # items before. Without recursion, since keys can be nested too deeply for that.
     levels: list[tuple[tuple[Any, ...], Iterator[Any], list[Any]]] = [(key, iter(key), [])]
@@ -212,9 +231,13 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
 
 
 def _form_of_frozenset(key: frozenset[Any]) -> Any:
-    if PLAIN.issuperset(map(type, key)):
+    kinds = kinds_of(members := list(key))
+    if kinds <= PLAIN:
         return key
-    members = list(key)
+    if kinds == _TUPLES:  # such as the cells of a row, with their names
+        kinds = kinds_of(parts := [*chain.from_iterable(members)])
+        if kinds <= PLAIN or (kinds <= _OWN_UNLESS_NAN and all(map(eq, parts, parts))):
+            return key
     forms = list(map(canonical_form, members))
     return key if all(map(is_, forms, members)) else frozenset(forms)
 

@@ -1,0 +1,40 @@
+"""The compiled part pickles the Decimals of a shuffle."""
+
+import pickle
+from decimal import Decimal
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from map_reduce.util.native import compiled
+
+pytestmark = pytest.mark.skipif(compiled is None, reason="there is no compiled part")
+
+
+@given(st.lists(st.decimals(places=3, min_value=-(10**40), max_value=10**40), max_size=5))
+def test_a_segment_is_read_as_pickle_reads_it(numbers):
+    values = [*numbers, *map(Decimal, ["-0", "1E+3", "sNaN", "-Inf"]), (1, Decimal("1.50"))]
+    lists = [*range(len(values))], [], values
+    data = compiled.dump_lists(lists)
+    assert repr(compiled.load_lists(data)) == repr(pickle.loads(data)) == repr(lists)
+    assert all(compiled.load_lists(data[:end]) is None for end in range(len(data)))
+
+
+def test_long_decimals_and_subclasses_are_left_to_pickle():
+    class Price(Decimal):
+        pass
+
+    for value in (Decimal("1" * 256), Price(1)):
+        assert compiled.dump_lists(([1], [], [value])) is None
+
+
+def test_decimals_are_values_but_no_plain_keys():
+    assert compiled.Pairs(False).add([(1, Decimal(1))]) is None
+    assert compiled.Pairs(False).add([((Decimal(1),), 1)]) == 0
+    assert not compiled.Pairs(False).take(compiled.dump_lists(([Decimal(1)], [], [1])))
+
+
+def test_items_and_results_keep_the_bytes_by_which_the_cache_knows_them():
+    assert compiled.dump_lists(([1], [Decimal(1)])) is None
+    assert compiled.Pairs().dumped([Decimal(1)]) is None

@@ -1,0 +1,33 @@
+"""``distinct`` of dicts: equal rows are one key, and usual rows take a short way."""
+
+from datetime import date
+from decimal import Decimal
+from fractions import Fraction
+from types import MappingProxyType
+
+from map_reduce.execution.pipeline.keys import frozen
+from map_reduce.execution.shuffle import keys
+
+DAY = date(2026, 1, 1)
+
+
+def test_equal_rows_are_one_key(read):
+    ones = (1, 1.0, True, Decimal("1.00"), Fraction(1))
+    rows = [{"a": one, "b": other} for other in (None, DAY, "x") for one in ones]
+    rows += [{"b": float("nan"), "a": one} for one in ones]
+    rows += [dict(reversed(row.items())) for row in rows]
+    found = read(rows).rebalance().distinct().collect()
+    assert sorted(str(row["b"]) for row in found) == ["2026-01-01", "None", "nan", "x"]
+
+
+def test_the_key_of_a_row_stays_that_of_cached_entries():
+    row = {"a": 1, "b": None, "c": 0.5}
+    assert frozen(row) == frozen(MappingProxyType(row)) == (dict, frozenset(row.items()))
+
+
+def test_the_cells_of_a_usual_row_are_not_visited_one_by_one(monkeypatch):
+    key = frozen({"a": 1, "b": "x", "c": 0.5, "d": Decimal(1), "e": DAY})
+    visited, form_of = [], keys.canonical_form
+    monkeypatch.setattr(keys, "canonical_form", lambda part: visited.append(part) or form_of(part))
+    form_of(key)
+    assert visited == [*key]
