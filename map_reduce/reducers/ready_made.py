@@ -243,8 +243,9 @@ def _add_up_early(values: Sequence[Any]) -> _Total:
     if kinds_of(total.others) == _DECIMALS:
         return total._replace(others=pack_run(total.others))
     others: list[Any] = []
-    for kind, alike in groupby(total.others, type):
-        others += pack_run(list(alike)) if kind is decimal.Decimal else alike
+    for kind, group in groupby(total.others, type):
+        alike = list(group)
+        others += pack_run(alike) if kind is decimal.Decimal else alike
     return total._replace(others=tuple(others))
 
 
