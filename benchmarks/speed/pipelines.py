@@ -4,7 +4,7 @@
         [--without "by hand" ...] [--peers-python PATH]
 
     clean    500 MB of JSON lines are filtered, changed and saved; against by hand and Dask bag
-    join     5 M orders with 1 M customers, as CSV, and a sum by country; against by hand
+    join     5 M orders with 1 M customers, as CSV, and a sum by country; against one loop
     words    100 MB of text, counted in four ways; against ``startup``
 
 ``--scale`` multiplies these sizes. The programs are in ``contenders/pipeline_jobs.py``; all options

@@ -141,6 +141,16 @@ def join_by_hand(folder: Path) -> dict[str, float]:
     return dict(totals)
 
 
+def join_in_one_loop(folder: Path) -> dict[str, float]:
+    gc.disable()
+    for piece in pieces_of(folder / "customers.csv", has_header=True):
+        CUSTOMERS.update((row["customer_id"], row) for row in read_rows(piece))
+    totals: collections.Counter[str] = collections.Counter()
+    for piece in pieces_of(folder / "orders.csv", has_header=True):
+        totals.update(join_piece(piece))
+    return dict(totals)
+
+
 def join_piece(piece: Piece) -> dict[str, float]:
     totals: collections.defaultdict[str, float] = collections.defaultdict(float)
     for order in filter(is_paid, read_rows(piece)):
@@ -192,6 +202,7 @@ JOBS: dict[str, dict[str, Callable[[Path], Any]]] = {
         "pipeline": clean_with_pipeline,
     },
     "join": {
+        "one loop": join_in_one_loop,
         "by hand": join_by_hand,
         "pipeline": partial(join_with_pipeline, "inner"),
         "shuffled": partial(join_with_pipeline, "outer"),
