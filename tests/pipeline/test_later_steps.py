@@ -84,16 +84,33 @@ def test_the_plan_shows_the_steps_where_they_run(read):
     ]
 
 
-def test_simple_rows_are_packed_and_all_items_come_back():
-    class Local:
-        pass
+class Name(str):
+    pass
 
-    simple = {"day": date(2026, 1, 1), "amount": Decimal("1.50"), "note": None}
-    items = [simple, pickle.dumps(1), "text", None, {"list": [1]}, {Local: 1}, simple]
-    packed = pack_items(items)
-    assert [type(item) is bytes for item in packed[:6]] == [True, True, False, False, False, False]
-    assert unpack_items(packed) == items
-    assert pickle.loads(pickle.dumps(PackedItems(packed[:5]))) == items[:5]
+
+@pytest.mark.parametrize(
+    ("item", "is_packed"),
+    [
+        ({"text": "é", "n": -(2**63), "zero": -0.0, "yes": True, "none": None, "raw": b""}, True),
+        ({"day": date(2026, 1, 1), "amount": Decimal("1.50")}, True),
+        (pickle.dumps(1), True),
+        ({"n": 2**64}, False),
+        ({"text": "\ud800"}, False),
+        ({"list": [1]}, False),
+        ({Name("a"): 1}, False),
+        ({"a": Name("b")}, False),
+        ({}, False),
+        ("text", False),
+    ],
+    ids=ascii,
+)
+def test_simple_rows_are_packed_and_all_items_come_back(item, is_packed):
+    items = [item, {"a": 1}, item, {}]
+    assert (type(pack_items([item])[0]) is bytes) == is_packed
+    for some in (items[:1], items):
+        packed = pack_items(some)
+        for unpacked in (unpack_items(packed), pickle.loads(pickle.dumps(PackedItems(packed)))):
+            assert [*map(pickle.dumps, unpacked)] == [*map(pickle.dumps, some)]
 
 
 def test_a_long_text_that_rows_share_is_not_copied_for_each():

@@ -113,7 +113,10 @@ class SamplingWriter(PairWriter):
         super().flush()
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        return dump_lists(keys, pack_items(values) if self._packs else values)
+        if not self._packs:
+            return dump_lists(keys, values)
+        packed = pack_items(values)
+        return dump_lists(keys, packed, apart=2 if kinds_of(packed) == {bytes} else 0)
 
     def _list_keys(self) -> list[Any]:
         return self.keys
