@@ -19,14 +19,13 @@ from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
+from map_reduce.client.step_table import SAMPLED_S_MIN, StepInfo, format_step_lines, list_steps
 from map_reduce.job import Job
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
-from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread
+from map_reduce.jobs.scheduling.tally import NO_TALLY
+from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread, Tally
 from map_reduce.ring.placement import intermediate_copies
-
-SAMPLED_S_MIN = 0.5
-"""If workers were sampled for less time, no share is shown, because it would be a guess."""
 
 TIME_SHARE_HIGH, ADVISED_CPU_S_MIN = 0.6, 5.0
 """There is advice on an activity that takes this share of a job with this much processor time."""
@@ -67,6 +66,9 @@ class JobReport(msgspec.Struct, frozen=True):
         records_reused: the input records whose output came from the cache.
         calls, calls_retried: the calls of functions with a concurrency, a rate or retries, and how
             many of them were retries. Calls of attempts that were lost are not included.
+        workers: the number of worker processes in the cluster.
+        busy_workers: how many of them ran a task of the job, on average over ``time_s``. A task
+            that waits, for example for a service, keeps its worker busy.
     """
 
     job_id: str
@@ -91,6 +93,8 @@ class JobReport(msgspec.Struct, frozen=True):
     records_reused: int = 0
     calls: int = 0
     calls_retried: int = 0
+    workers: int = 0
+    busy_workers: float = 0.0
 
     @classmethod
     def of(
@@ -101,6 +105,7 @@ class JobReport(msgspec.Struct, frozen=True):
         time_s = progress.elapsed_s if time_s is None else time_s
         copies = max(1, min(replicas, figures.nodes))
         saved_bytes = figures.intermediate_bytes * (copies - intermediate_copies(copies))
+        tasks_s = figures.map_s.total + figures.reduce_s.total
         return cls(
             job_id=job.job_id,
             name=job.name,
@@ -124,6 +129,8 @@ class JobReport(msgspec.Struct, frozen=True):
             records_reused=figures.records_reused,
             calls=figures.calls_started,
             calls_retried=figures.calls_retried,
+            workers=figures.slots,
+            busy_workers=min(figures.slots, tasks_s / time_s) if time_s > 0 else 0.0,
         )
 
     def __str__(self) -> str:
@@ -146,7 +153,7 @@ class JobReport(msgspec.Struct, frozen=True):
             repeated += f"; {self.calls:,} calls, {self.calls_retried:,} of them retries"
         return (
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
-            f"{self.speed_up:.2f} × one core "
+            f"{self.busy_workers:.1f} of {_format_count(self.workers, 'worker')} busy on average "
             f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
             f"{sizes}; {_format_count(self.attempts, 'attempt')} at "
             f"{_format_count(self.tasks, 'task')}, {repeated}"
@@ -284,6 +291,8 @@ class Explanation:
         cache: what the job reuses from the cache, or would reuse. Estimates of time and size are
             those of a run that reuses nothing.
         types: for each ``Csv(…, types="infer")``, the argument that names what was inferred.
+        steps: the steps of a pipeline that have run, with their items and their time.
+        records_reused: the records, of all stages, whose output came from the cache.
     """
 
     kind: str
@@ -306,6 +315,8 @@ class Explanation:
     grouping_share: float | None = None
     cache: str = ""
     types: tuple[str, ...] = ()
+    steps: tuple[StepInfo, ...] = ()
+    records_reused: int = 0
 
     def _with_types(self, types: tuple[str, ...]) -> Explanation:
         """Return the same with these inferred types."""
@@ -313,12 +324,15 @@ class Explanation:
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
-        return {**dataclasses.asdict(self), "stages": msgspec.to_builtins(self.stages)}
+        tables = {"stages": self.stages, "steps": self.steps}
+        return {**dataclasses.asdict(self), **msgspec.to_builtins(tables)}
 
     def __str__(self) -> str:
         lines = [f"{self.kind}{f' from {self.sample}' if self.sample else ''}:"]
         if self.stages:
             lines += [f"  {line}" for line in format_stage_lines(self.stages)]
+            if steps := format_step_lines(self.steps, has_reused=bool(self.records_reused)):
+                lines += ["", *(f"  {line}" for line in steps), ""]
             rows = [("input", format_size(self.input_bytes), ""), *self._time_rows()]
         else:
             rows = [*self._phase_rows(), *self._time_rows()]
@@ -374,9 +388,9 @@ def explain_measured(
     progress: Progress,
     *,
     combines: bool | None,
-    stacks: Sequence[tuple[str, float]] = (),
+    tally: Tally = NO_TALLY,
 ) -> Explanation:
-    """Return the explanation of a job from its figures and its profile.
+    """Return the explanation of a job from its figures and its tally.
 
     Args:
         combines: whether the job has a combiner; None if unknown.
@@ -391,8 +405,9 @@ def explain_measured(
         partitions=figures.partition_bytes.count or figures.partitions,
         combines=combines,
         stages=list_stages(progress),
+        steps=list_steps(tally.steps),
     )
-    return dataclasses.replace(explanation, functions=function_times(stacks))
+    return dataclasses.replace(explanation, functions=function_times(tally.stacks))
 
 
 def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
@@ -440,6 +455,7 @@ def _build_explanation(
     partitions: int,
     combines: bool | None,
     stages: tuple[StageInfo, ...] = (),
+    steps: tuple[StepInfo, ...] = (),
 ) -> Explanation:
     shuffled = round(scale * figures.shuffled_bytes)
     parts = Sizes.of(figures.partition_bytes, scale)
@@ -464,6 +480,8 @@ def _build_explanation(
         user_code_share=user_code_share(figures),
         advice=(),
         stages=stages,
+        steps=steps,
+        records_reused=figures.records_reused,
         reading_share=_library_share(figures, figures.reading_s),
         grouping_share=_library_share(figures, figures.grouping_s),
         cache=describe_cache(figures),
@@ -521,6 +539,8 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
     """Return advice on the activity that takes most of the time of a longer job."""
     if explanation.cpu_s < ADVISED_CPU_S_MIN:
         return []
+    if explanation.steps and (explanation.reading_share or 0.0) <= TIME_SHARE_HIGH:
+        return []  # the table of steps says more
     remedies = (
         (
             explanation.reading_share,

@@ -216,14 +216,13 @@ class JobControl(StoredInput):
         """How the job was cut, how much data it has moved, and how evenly. ``print`` it.
 
         :meth:`ServerInterface.explain` estimates the same before a job runs. For a pipeline it
-        lists the stages, and shows which were broadcast. Raises as :attr:`state`.
+        lists the stages, and the items and the time of each step. Raises as :attr:`state`.
         """
         from map_reduce.client import explain
 
         status = self._monitor.status(tally=True)
-        stacks = status.tally.stacks
         return explain.explain_measured(
-            status.figures, status.progress, combines=self._combines, stacks=stacks
+            status.figures, status.progress, combines=self._combines, tally=status.tally
         )._with_types(self._inferred_types)
 
     def logs(self) -> list[LogLine]:

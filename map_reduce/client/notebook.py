@@ -16,7 +16,7 @@ from map_reduce.client.failures import to_exception
 from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.progress import JobProgress, StageInfo
 from map_reduce.client.progress_bar import bar_html, escape, get_notebook_display
-from map_reduce.client.stage_table import COLUMNS, format_stage_cells
+from map_reduce.client.stage_table import COLUMNS, format_stage_cells, list_shown
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
 
@@ -114,7 +114,7 @@ class JobCard:
 
 
 def _stages_html(stages: Sequence[StageInfo]) -> str:
-    return table_html(COLUMNS, [*map(format_stage_cells, stages)])
+    return table_html(COLUMNS, [*map(format_stage_cells, list_shown(stages))])
 
 
 def table_html(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:

@@ -59,7 +59,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             number=number,
             name=stage.name,
             state=NOT_RUN if has_ended and stage.phase == "waiting" else stage.phase,
-            is_broadcast=stage.is_broadcast,
+            is_broadcast=stage.is_broadcast and stage.phase != "skipped",
             fraction=stage.fraction,
             tasks_done=stage.tasks_done,
             tasks_total=stage.tasks_total,

@@ -13,6 +13,11 @@ TEXT_COLUMNS = ("state", "steps")
 """All other columns hold numbers, which are aligned to the right."""
 
 
+def list_shown(stages: Sequence[StageInfo]) -> Sequence[StageInfo]:
+    """Leave out skipped stages, such as those of the ways that a join has not taken."""
+    return [stage for stage in stages if stage.state != "skipped"] or stages
+
+
 def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
     """Return a text for each of the ``COLUMNS``. It is empty if there is nothing to count yet."""
     has_run = stage.state not in ("waiting", "skipped", NOT_RUN)
@@ -33,12 +38,16 @@ def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
 
 def format_stage_lines(stages: Sequence[StageInfo]) -> list[str]:
     """Return the lines of a table, with its heading."""
-    rows = [COLUMNS, *map(format_stage_cells, stages)]
+    return align_columns([COLUMNS, *map(format_stage_cells, list_shown(stages))], TEXT_COLUMNS)
+
+
+def align_columns(rows: Sequence[Sequence[str]], text_columns: Sequence[str]) -> list[str]:
+    """Return a line for each row. The first row has the names of the columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return [
         "  ".join(
-            cell.ljust(width) if column in TEXT_COLUMNS else cell.rjust(width)
-            for cell, column, width in zip(row, COLUMNS, widths, strict=True)
+            cell.ljust(width) if column in text_columns else cell.rjust(width)
+            for cell, column, width in zip(row, rows[0], widths, strict=True)
         ).rstrip()
         for row in rows
     ]

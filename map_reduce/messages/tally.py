@@ -15,6 +15,9 @@ COUNT_MAX = 1 << 62
 STACKS_MAX = 200
 """Most stacks of a profile: those that took the most time."""
 
+STEPS_MAX = 100
+"""Most steps of a pipeline that have figures of their own: those that took the most time."""
+
 BAD_RECORDS_KEPT_MAX = 100
 """Records left out that an attempt or a job keeps for inspection; all are counted."""
 
@@ -77,6 +80,25 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     has_other_nodes: bool = False
 
 
+class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The items and the sampled time of a step of a pipeline, or of other work of its tasks.
+
+    ``kind`` is "read", "step", "write" or "other". ``number`` is that of the step, or of the source
+    that is read. A count is None if these tasks have not seen that end of the step.
+    """
+
+    kind: str
+    number: int
+    name: str
+    items_in: int | None = None
+    items_out: int | None = None
+    seconds: float = 0.0
+
+
+OTHER_STEPS = StepFigures("other", 0, "other steps")
+"""Has the time of the steps for which there is no room."""
+
+
 class Tally(msgspec.Struct, frozen=True, array_like=True):
     """The user-code results of an attempt, or of all attempts of a job whose outputs count.
 
@@ -89,6 +111,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     are (subject, text), for the script (``util/user_warnings.py``). ``errors`` are the most
     frequent kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage
     all "records" or all "keys" were left out, or that some were and no "items" remain.
+    ``steps`` are those of a pipeline.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -102,6 +125,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     warnings: tuple[tuple[str, str], ...] = ()
     errors: tuple[tuple[str, int], ...] = ()
     total_loss: str = ""
+    steps: tuple[StepFigures, ...] = ()
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

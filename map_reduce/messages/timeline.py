@@ -82,6 +82,7 @@ class Timeline(msgspec.Struct, frozen=True, array_like=True):
     spans: tuple[Span, ...] = ()
     marks: tuple[PaceMark, ...] = ()
     hidden: int = 0  # attempts that ran on slots without a lane
+    stages: tuple[tuple[int, int], ...] = ()  # of a pipeline: (number, when it began in ms)
 
 
 class JobTasks(Response, frozen=True):

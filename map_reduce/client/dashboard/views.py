@@ -11,13 +11,14 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.client import step_table
 from map_reduce.client.cluster.findings import without_rule
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
-from map_reduce.client.explain import explain_measured
+from map_reduce.client.explain import Explanation, explain_measured
 from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress, format_position
-from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
+from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells, list_shown
 from map_reduce.messages import (
     Failure,
     JobLine,
@@ -115,6 +116,7 @@ def job_page_view(
     """
     progress, figures = job.progress, job.figures
     current_timeline = timeline if tasks is None else tasks.timeline
+    explanation = explain_measured(figures, progress, combines=None, tally=job.tally)
     return {
         "id": job.job_id,
         "name": job.name,
@@ -137,7 +139,8 @@ def job_page_view(
         },
         "failure": None if job.failure is None else failure_view(job.failure),
         "report": msgspec.to_builtins(build_job_report(job, replicas)),
-        "explanation": explain_measured(figures, progress, combines=None).as_dict(),
+        "explanation": explanation.as_dict(),
+        "steps": _steps_view(explanation),
         "timeline": None if current_timeline is None else timeline_view(current_timeline),
         "tasks": None if tasks is None else _tasks_view(tasks),
     }
@@ -161,7 +164,22 @@ def _pipeline_view(progress: JobProgress) -> JsonObject | None:
         "position": format_position(progress.stages),
         "current": progress.stage.number,
         "columns": [(column, column not in TEXT_COLUMNS) for column in COLUMNS],
-        "rows": [(stage.state, format_stage_cells(stage)) for stage in progress.stages],
+        "rows": [(stage.state, format_stage_cells(stage)) for stage in list_shown(progress.stages)],
+        "count": len(progress.stages),
+        "names": {
+            str(stage.number): stage.name for stage in progress.stages if stage.tasks_total
+        },
+    }
+
+
+def _steps_view(explanation: Explanation) -> JsonObject | None:
+    steps, has_reused = explanation.steps, bool(explanation.records_reused)
+    if not steps:
+        return None
+    return {
+        "columns": step_table.COLUMNS,
+        "rows": [(step.share, step_table.format_step_cells(step)) for step in steps],
+        "gaps": step_table.describe_gaps(steps, has_reused=has_reused),
     }
 
 
@@ -181,6 +199,7 @@ def timeline_view(timeline: Timeline) -> JsonObject:
             for mark in timeline.marks
         ],
         "hidden": timeline.hidden,
+        "stages": timeline.stages,
     }
 
 

@@ -39,6 +39,7 @@ from map_reduce.client.progress import (
     format_share_done,
 )
 from map_reduce.client.stage_table import format_stage_lines
+from map_reduce.client.step_table import format_step_lines, list_steps
 from map_reduce.errors import (
     JobLostError,
     MapReduceError,
@@ -128,8 +129,7 @@ class JobRecord:
 
     def explain(self) -> Explanation:
         """Return how the job was cut, how much data it moved and how evenly."""
-        stacks = self._tally.stacks
-        return explain_measured(self._figures, self._progress, combines=None, stacks=stacks)
+        return explain_measured(self._figures, self._progress, combines=None, tally=self._tally)
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
@@ -172,6 +172,9 @@ class JobRecord:
         lines = [f"{label:<11}{printable(text)}".rstrip() for label, text in rows]
         if self.stages and self.state != "done":  # otherwise the explanation lists them
             lines += ["", *format_stage_lines(self.stages)]
+            has_reused = bool(self._figures.records_reused)
+            if steps := format_step_lines(list_steps(self._tally.steps), has_reused=has_reused):
+                lines += ["", "in finished tasks:", *steps]
         if self.error_text:
             lines += ["", *map(printable, self.error_text.replace("\t", "    ").splitlines())]
         if self.output:

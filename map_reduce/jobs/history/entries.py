@@ -11,6 +11,7 @@ from collections.abc import Iterable
 import msgspec
 
 from map_reduce.errors import ProtocolError, shortened
+from map_reduce.jobs.scheduling.step_totals import keep_slowest
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
 from map_reduce.messages import (
     Failure,
@@ -25,6 +26,9 @@ from map_reduce.messages.base import NOT_DECODABLE, json_decoder, msgpack_decode
 from map_reduce.records.lease import Lease
 from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.redaction import redact, redact_links
+
+STEPS_MIN = 20
+"""If a line is too long, it loses other data before it has fewer steps."""
 
 PAST_BYTES_MAX = 32 << 10
 """The limit for one job; longer entries are shortened."""
@@ -160,6 +164,9 @@ def _shorten(job: PastJob) -> PastJob:
     if tally.stacks:
         fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
         return replace(job, tally=replace(tally, stacks=fewer_stacks))
+    if len(tally.steps) > STEPS_MIN:
+        slowest = keep_slowest(tally.steps, len(tally.steps) // 2)
+        return replace(job, tally=replace(tally, steps=slowest))
     if job.timeline != Timeline():
         return replace(job, timeline=Timeline())
     if tally.skipped:
@@ -180,7 +187,7 @@ def _shorten(job: PastJob) -> PastJob:
         return replace(job, failure=Failure(failure.kind, half))
     if tally.warnings:
         return replace(job, tally=replace(tally, warnings=tally.warnings[:-1]))
-    if tally.counters:
+    if tally.counters or tally.steps:
         return replace(job, tally=Tally())
     if job.name:
         return replace(job, name=job.name[: len(job.name) // 2])

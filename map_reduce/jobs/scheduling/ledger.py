@@ -129,7 +129,7 @@ class Ledger:
         """How many more tasks a map task's input records can be divided into. The sizes of all
         their partitions must fit in memory, and their wins in one shard of the ring's ledger."""
         counters = sum(10 + len(name) for name in self.tally.counters)
-        win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters
+        win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters + self.tally.step_bytes_max
         win_bytes += KEPT_BYTES if self.stage.is_map_only else 0
         of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
         of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total

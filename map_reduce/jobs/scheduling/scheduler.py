@@ -232,7 +232,7 @@ class JobScheduler:
         self.divider = TaskDivider(self.ledger)
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
-        self.timeline.begin_stage()
+        self.timeline.begin_stage(stage.label, now_s)
 
         on = limits.backups if spec.rules.backups is None else spec.rules.backups
         self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)

@@ -11,6 +11,7 @@ from itertools import chain, islice
 
 from msgspec.structs import replace
 
+from map_reduce.jobs.scheduling.step_totals import StepTotals
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNT_MAX,
@@ -31,6 +32,9 @@ NO_TALLY = Tally()
 
 STACKS_KEPT_MAX = 5000
 """Limits the profile of a job, and so its master's memory."""
+
+STEP_BYTES = 30
+"""The size of the figures of a step in a message, without its name."""
 
 
 class JobTally:
@@ -58,6 +62,8 @@ class JobTally:
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
         self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
+        self._steps = StepTotals()
+        self.step_bytes_max = 0  # the most that the steps of one task take in a message
         self.add("", (0, 0), earlier)  # this phase comes before all others
 
     @property
@@ -90,7 +96,13 @@ class JobTally:
         if kept := tally.skipped[: self._room]:
             self._kept[phase, task] = kept
             self._room -= len(kept)
-        return replace(tally, counters=tuple(counters), skipped=(), stacks=(), warnings=())
+        steps = self._steps.add(tally.steps)
+        if steps and phase:
+            step_bytes = sum(STEP_BYTES + len(step.name) for step in steps)
+            self.step_bytes_max = max(self.step_bytes_max, step_bytes)
+        return replace(
+            tally, counters=tuple(counters), skipped=(), stacks=(), warnings=(), steps=steps
+        )
 
     def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:
         """Keep those with new subjects. They stay true if the task's output is lost."""
@@ -115,6 +127,7 @@ class JobTally:
         self.keys_skipped -= tally.keys_skipped
         self._uncertain -= tally.uncertain
         self._errors.subtract(dict(tally.errors))
+        self._steps.add(tally.steps, -1)
         self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 
@@ -142,6 +155,7 @@ class JobTally:
             warnings=self._warnings,
             errors=rank_errors(self._errors),
             total_loss=self._total_loss,
+            steps=self._steps.shown(),
         )
 
     def final(self) -> Tally:

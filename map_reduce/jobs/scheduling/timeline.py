@@ -83,6 +83,7 @@ class TimelineRecorder:
         self._marks: list[PaceMark] = []
         self._earlier = PaceMark(0, 0, 0, 0, 0)
         self._hidden = 0
+        self._stages: list[tuple[int, int]] = []
 
     def ended(self, attempt: Attempt, kind: str, now_s: float) -> None:
         """Add an attempt that had a slot and is no longer in flight."""
@@ -117,8 +118,14 @@ class TimelineRecorder:
             self._mark_s *= 2
         self.next_mark_s = now_s + self._mark_s
 
-    def begin_stage(self) -> None:
-        """Count the progress of later marks on top of that of the last one."""
+    def begin_stage(self, label: int, now_s: float) -> None:
+        """Count the progress of later marks on top of that of the last one.
+
+        Args:
+            label: the number under which people see the stage; 0 if they see only the job.
+        """
+        if label:
+            self._stages.append((label, _ms(now_s - self.began_s)))
         self._earlier = self._marks[-1] if self._marks else self._earlier
 
     def _lane(self, node: NodeState, slot: int) -> list[_OpenSpan] | None:
@@ -168,14 +175,15 @@ class TimelineRecorder:
             if (number := numbers.get((live.node.member.address, live.slot))) is not None
         )
         lanes = tuple(Lane(*key) for key in order)
-        return Timeline(lanes, tuple(chain(ended, at_work)), tuple(self._marks), self._hidden)
+        spans = tuple(chain(ended, at_work))
+        return Timeline(lanes, spans, tuple(self._marks), self._hidden, tuple(self._stages))
 
     def brief(self, now_s: float) -> Timeline:
         """A timeline short enough for every node to keep."""
         short = TimelineRecorder(
             self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_LANES_MAX, marks_max=0
         )
-        short._resolution_s = self._resolution_s
+        short._resolution_s, short._stages = self._resolution_s, self._stages
         for key in sorted(self._lanes, key=_in_order)[:BRIEF_LANES_MAX]:
             short._lanes[key] = [msgspec.structs.replace(run) for run in self._lanes[key]]
         short._spans = sum(map(len, short._lanes.values()))

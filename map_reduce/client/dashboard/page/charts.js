@@ -13,8 +13,21 @@ const KINDS = {
   map: "map", reduce: "reduce", failed: "failed or lost", stopped: "stopped or moved", running: "still running",
 };
 
-/** Which attempts ran where and when: a row for each slot, grouped by node. */
-export function timeline(line, now, phase, width) {
+const STAGE_HEIGHT = 20;
+
+/** A stage above the time line, with as much of its name as fits, and a line where it begins. */
+function stageBand(number, name, left, right, height) {
+  const letters = Math.floor((right - left - 8) / 6.8);
+  const whole = `${number}: ${name}`;
+  const text = whole.length <= letters ? whole : letters > 8 ? `${whole.slice(0, letters - 1)}…` : `${number}`;
+  return s("g", { class: "stage" },
+    s("rect", { x: left, y: 0, width: Math.max(0.5, right - left - 2), height: STAGE_HEIGHT, rx: 3 }),
+    s("line", { x1: left, x2: left, y1: STAGE_HEIGHT, y2: height }),
+    text.length <= letters && s("text", { x: left + 5, y: 14 }, text));
+}
+
+/** Which attempts ran where and when: a row for each slot, grouped by node. ``stageNames``: of the stages with tasks, by number. */
+export function timeline(line, now, phase, width, stageNames = {}) {
   const rows = line.lanes.length;
   if (!rows) return null;
   const names = new Map();
@@ -27,7 +40,8 @@ export function timeline(line, now, phase, width) {
   const letters = Math.min(above ? 40 : 30, Math.max(...[...names.keys()].map((node) => node.length)));
   const from = named && !above ? Math.ceil(letters * 7.4) + 12 : 0;
   const top = [];
-  let y = 0;
+  const begins = (line.stages ?? []).filter(([number]) => number in stageNames);
+  let y = begins.length ? STAGE_HEIGHT + 6 : 0;
   for (const lanes of names.values()) {
     if (above) y += 16;
     for (const row of lanes) { top[row] = y; y += high; }
@@ -36,6 +50,7 @@ export function timeline(line, now, phase, width) {
   const height = y - apart;
   const end = Math.max(now, ...line.spans.map((span) => span[2]), 1);
   const x = (ms) => from + ((width - from - 1) * ms) / end;
+  const stages = begins.map(([number, begun], at) => ({ number, begun, ended: begins[at + 1]?.[1] ?? end }));
   const paths = {};
   for (const [lane, begun, ended, busy, attempts, kind] of line.spans) {
     const long = Math.max(0.7, x(ended) - x(begun) - (x(ended) - x(begun) > 3 ? 1 : 0));
@@ -49,6 +64,8 @@ export function timeline(line, now, phase, width) {
     const box = event.currentTarget.getBoundingClientRect();
     const [px, py] = [event.clientX - box.left, event.clientY - box.top];
     const row = top.findIndex((at) => py >= at && py < at + high);
+    const stage = stages.find(({ begun, ended }) => px >= x(begun) && px < x(ended));
+    if (stage && py < STAGE_HEIGHT) return say(event, `stage ${stage.number}, ${time((stage.ended - stage.begun) / 1000)}: ${stageNames[stage.number]}`);
     if (row < 0 || px < from) return say(event, "");
     const near = line.spans.filter((span) => span[0] === row && px >= x(span[1]) - 2 && px <= x(span[2]) + 2);
     const [node, slot] = line.lanes[row];
@@ -64,7 +81,8 @@ export function timeline(line, now, phase, width) {
     onpointermove: pick, onpointerdown: pick, onpointerleave: (event) => say(event, ""),
   },
   s("path", { class: "lane", d: ground }),
-  ticks.map((tick) => s("line", { class: "axis", x1: x(tick * 1000), x2: x(tick * 1000), y1: 0, y2: height + 4 })),
+  ticks.map((tick) => s("line", { class: "axis", x1: x(tick * 1000), x2: x(tick * 1000), y1: stages.length ? STAGE_HEIGHT + 4 : 0, y2: height + 4 })),
+  stages.map(({ number, begun, ended }) => stageBand(number, stageNames[number], x(begun), x(ended), height)),
   Object.entries(paths).map(([kind, parts]) => s("path", { class: kind !== "running" ? `of-${kind}` : phase === "map" || phase === "reduce" ? `of-${phase} of-running` : "of-stopped", d: parts.join("") })),
   named && [...names].map(([node, lanes]) => s("text", { x: 0, y: top[lanes[0]] + (above ? -4 : (high * lanes.length) / 2 + 3) }, node.length > letters ? `${node.slice(0, letters - 7)}…${node.slice(-6)}` : node)),
   ticks.map((tick) => {

@@ -27,6 +27,7 @@ export function jobView(main, id, told, scale = null) {
     section("failure", drawFailure, "section", { class: "card failure" }),
     section("cancelled", (about) => about && h("p", {}, h("strong", {}, user(sentence(about.what))))),
     section("far", drawProgress),
+    section("steps", drawSteps),
     section("stages", drawStages),
     section("skipped", drawSkipped),
     section("timeline", drawTimeline),
@@ -66,8 +67,9 @@ export function jobView(main, id, told, scale = null) {
       cancelled: job.state === "cancelled" && job.failure,
       failure: job.state !== "cancelled" && job.failure && { failure: job.failure, command: job.command, id: job.id },
       far: { state: job.state, progress, pipeline, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
+      steps: job.steps && { ...job.steps, state: job.state, at: job.totals_at_s },
       stages: pipeline,
-      timeline: job.timeline && { line: job.timeline, end, phase: job.state, wide, masters: job.masters },
+      timeline: job.timeline && { line: job.timeline, end, phase: job.state, wide, masters: job.masters, stages: pipeline?.names },
       pace: points.length && { points, busy: job.timeline.hidden > 0 && job.timeline.marks.map((mark) => [mark[0], mark[4]]), end, half },
       partitions: uneven && { sizes: tasks.partitions, per: tasks.per_bar, half, reduce: explanation.reduce_tasks, stage: pipeline?.current },
       slow: !over && tasks?.slow.length && { slow: tasks.slow },
@@ -192,7 +194,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const over = ENDED.includes(phase);
   const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : left(span);
   const { calls } = progress;
-  const hasLaterStages = pipeline && pipeline.current < pipeline.rows.length;
+  const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
   // The number of map tasks grows while a job runs, since large ones are split. So it is not shown as a total.
   const position = pipeline ? h("span", {}, pipeline.position) : legend(
@@ -210,6 +212,23 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   ];
 }
 
+function drawSteps(about) {
+  if (!about) return [];
+  const { columns, rows, gaps } = about;
+  const isTimed = rows[0][0] !== null;
+  const order = isTimed ? [0, 5, 1, 2, 3, 4] : [0, 5, 1, 2];
+  const kinds = order.map((at) => [columns[at], columns[at] === "name" ? "wide text" : "n"]);
+  const cell = (share, text, at) => {
+    if (columns[at] === "share") return h("div", { class: "share" }, text, h("div", { class: "took" }, h("i", { "--part": share })));
+    return text ? user(text) : null;
+  };
+  return [
+    h("h2", {}, "Steps", about.state !== "done" && h("small", {}, "in finished tasks", asOf(about.at))),
+    h("div", { class: "stages steps" }, table(kinds, rows.map(([share, cells]) => order.map((at) => cell(share, cells[at], at))))),
+    gaps.map((gap) => h("p", { class: "note next" }, sentence(gap))),
+  ];
+}
+
 function drawStages(pipeline) {
   if (!pipeline) return [];
   const { columns, rows } = pipeline;
@@ -223,9 +242,9 @@ function drawStages(pipeline) {
 
 function drawTimeline(about) {
   if (!about) return [];
-  const { line, end, phase, wide, masters } = about;
+  const { line, end, phase, wide, masters, stages } = about;
   const kinds = new Set(line.spans.map((span) => span[5]));
-  const chart = timeline(line, end, phase, wide);
+  const chart = timeline(line, end, phase, wide, stages);
   return chart && [
     h("h2", {}, "Time line", h("small", {}, "each bar is a task, and each row a slot that runs one task at a time", masters > 1 && "; since another node took the job over")),
     h("div", {}, chart),
@@ -290,11 +309,11 @@ function drawCost({ at, report, explanation, progress, memory, over }) {
     .filter(([share]) => share >= 0.005).map(([share, name]) => `${Math.round(share * 100)}\u00a0% ${name}`).join(", ");
   const { calls } = progress;
   const told = over || report.attempts > 0; // the master adds them up now and then
-  const faster = report.speed_up >= 0.05 && `${report.speed_up.toFixed(1)} times as fast as one core`;
+  const busy = over && report.busy_workers >= 0.05 && `${report.busy_workers.toFixed(1)} of ${many(report.workers, "worker")} busy on average`;
   return [
     h("h2", {}, "What it costs", !over && told && h("small", {}, "shuffle, disk and processor time are those of finished tasks", asOf(at))),
     h("dl", { class: "figures" },
-      figure("time", time(progress.elapsed_s), faster),
+      figure("time", time(progress.elapsed_s), busy),
       figure("records read", short(progress.records)),
       !calls && report.calls > 0 && figure("calls", count(report.calls), `${count(report.calls_retried)} retried`),
       figure("input read", size(report.read_bytes || progress.bytes_done)),

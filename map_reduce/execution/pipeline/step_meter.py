@@ -1,0 +1,210 @@
+"""Measures the items and the time of the steps of a pipeline, as the user has numbered them.
+
+A step has one or more *parts* in the plan, which can be in several stages. Items go into a step at
+those of its parts that follow another step, and out of it at those that its own do not follow::
+
+    read ─▶ filter ─▶ keys ─▶ stored ─▶ ties ─▶ shuffle ─▶ map
+            step 1    └──────────── step 2 ───────────┘    step 3
+
+The operations count their items (``fusion.py``). Time is sampled (``profiler.py``): it counts for
+the innermost operation that has a frame, or else for the input or the output of the stage.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from types import FrameType
+
+from msgspec.structs import replace
+
+from map_reduce.errors import shortened
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.step_marks import ItemCounts, find_running_label
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.messages.tally import StepFigures
+from map_reduce.messages.work import Counts
+from map_reduce.util.redaction import redact_links
+
+NAME_CHARACTERS_MAX = 100
+
+BETWEEN_STAGES = StepFigures("other", 0, "pass items between stages")
+SEEDING = StepFigures("other", 0, "prepare random numbers")
+
+_Part = plan.ItemOperation | plan.StageOutput
+
+
+class StepMap:
+    """Says to which step each part of a plan belongs. A step is its figures while they are empty.
+
+    Attributes:
+        steps: the step of each part, by the number of its label.
+        entries, exits: the steps whose items in, and items out, are those that an operation takes
+            (False) or gives (True).
+    """
+
+    def __init__(self, pipeline: plan.PipelinePlan) -> None:
+        self.stages = stages = pipeline.stages
+        self.steps = {plan.UNLABELLED.number: BETWEEN_STAGES}
+        self.entries: defaultdict[tuple[int, bool], set[StepFigures]] = defaultdict(set)
+        self.exits: defaultdict[tuple[int, bool], set[StepFigures]] = defaultdict(set)
+        self._continued: set[int] = set()  # the parts that a part of the same step follows
+        self._continuing: set[int] = set()
+        self._name_steps(part.label for s in stages for part in (*s.operations, s.output))
+        ends: list[set[int]] = [set()]  # the last parts of each stage
+        for stage in stages:
+            last = set[int]().union(
+                *(self._follow(ends[feed.input.stage], feed.operations) for feed in stage.feeds)
+            )
+            on_groups = getattr(stage.output, "operations", ())
+            ends.append(self._follow(last, (stage.output, *on_groups)))
+        for stage in stages:
+            self._connect(stage)
+
+    def _name_steps(self, labels: Iterable[StepLabel]) -> None:
+        numbered: dict[str, StepFigures] = {}
+        for label in labels:
+            number, _, name = label.text.partition(", ")
+            if label.number in self.steps:
+                continue
+            if not number.startswith("step "):
+                is_seeding = label.text.startswith("seeding at ")
+                step = SEEDING if is_seeding else StepFigures("write", 0, _shown(label.text))
+            elif (step := numbered.get(number, SEEDING)) is SEEDING:
+                step = numbered[number] = StepFigures("step", int(number[5:]), _shown(name))
+            self.steps[label.number] = step
+
+    def _follow(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
+        """Note which parts continue the ``last`` ones, and return the last ones after them."""
+        for number in (part.label.number for part in parts):
+            if (step := self.steps[number]).kind != "other":
+                if same := {earlier for earlier in last if self.steps[earlier] == step}:
+                    self._continued |= same
+                    self._continuing.add(number)
+                last = {number}
+        return last
+
+    def _connect(self, stage: plan.PlannedStage) -> None:
+        for operation in stage.operations:
+            self.entries[operation.label.number, False].update(self.begun_by(operation))
+            self.exits[operation.label.number, True].update(self.ended_by(operation))
+        for feed in stage.feeds:
+            if feed.operations:
+                last = feed.operations[-1].label.number
+                self.entries[last, True].update(self.begun_by(stage.output))
+        if later := _after_shuffle(stage):
+            self.exits[later[0].label.number, False].update(self.ended_by(stage.output))
+
+    def begun_by(self, part: _Part) -> Iterator[StepFigures]:
+        """Yield the step of a part, if items enter it there."""
+        step = self.steps[part.label.number]
+        if step.kind != "other" and part.label.number not in self._continuing:
+            yield step
+
+    def ended_by(self, part: _Part) -> Iterator[StepFigures]:
+        """Yield the step of a part, if items leave it there."""
+        step = self.steps[part.label.number]
+        if step.kind == "step" and part.label.number not in self._continued:
+            yield step
+
+    def reader_of(self, stage: plan.PlannedStage, feed: plan.Feed) -> StepFigures:
+        """Return the step for which the time of reading a feed counts."""
+        if not feed.input.stage:
+            return StepFigures("read", feed.input.source, "read")
+        first = (*feed.operations, stage.output)[0].label.number
+        return self.steps[first] if first in self._continuing else BETWEEN_STAGES
+
+
+def _shown(name: str) -> str:
+    name = shortened(redact_links(name), NAME_CHARACTERS_MAX)
+    return name.encode("utf-8", "backslashreplace").decode()
+
+
+def _after_shuffle(stage: plan.PlannedStage) -> tuple[plan.ItemOperation, ...]:
+    """Return the operations that the reduce tasks of a stage run."""
+    return getattr(stage.later or stage.output, "operations", ())
+
+
+class StepMeter:
+    """The figures of one attempt. The watcher thread calls :meth:`sample`.
+
+    Args:
+        feed: the one that the attempt maps; None if it reduces.
+
+    Attributes:
+        has_shortcut: whether records can become pairs without the operations, one for one.
+    """
+
+    def __init__(self, steps: StepMap, stage: plan.PlannedStage, feed: plan.Feed | None) -> None:
+        self.has_shortcut = False
+        self._map, self._stage, self._feed = steps, stage, feed
+        self._rest = steps.steps[(stage.call or stage.output).label.number]
+        self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
+        self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
+        self._running: list[tuple[int, ItemCounts]] = []
+        self._kept: defaultdict[tuple[int, bool], int] = defaultdict(int)
+
+    def watch(self, label: StepLabel, counts: ItemCounts) -> None:
+        """Include the counts of an operation."""
+        self._running.append((label.number, counts))
+
+    def keep_counts(self) -> None:
+        """Note that the records so far are finished."""
+        for number, counts in self._running:
+            self._kept[number, False] += counts.passed + counts.taken
+            self._kept[number, True] += counts.passed + counts.given
+        self.forget_counts()
+
+    def forget_counts(self) -> None:
+        """Note that the records since :meth:`keep_counts` are processed again."""
+        for _, counts in self._running:
+            counts.passed = counts.taken = counts.given = 0
+        if self._feed is not None:  # each pass of a map task has a new chain
+            self._running.clear()
+
+    def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
+        """Add time to the step that runs in these frames, the innermost first."""
+        label = find_running_label(frames)
+        other = self._reader if is_reading else self._rest
+        self._seconds[other if label is None else self._map.steps[label]] += elapsed_s
+
+    def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
+        """Return the figures of the attempt, which has ended with these counts."""
+        self.keep_counts()
+        items_in: defaultdict[StepFigures, int] = defaultdict(int)
+        items_out: defaultdict[StepFigures, int] = defaultdict(int)
+        output, feed, kept = self._stage.output, self._feed, self._kept
+        if feed is not None:
+            records = self._count_records(feed, counts.records_in - counts.records_reused)
+            if not feed.input.stage:
+                items_out[self._reader] = records
+            if not feed.operations:
+                items_in.update(dict.fromkeys(self._map.begun_by(output), records))
+        elif not _after_shuffle(self._stage):
+            items_out.update(dict.fromkeys(self._map.ended_by(output), counts.records_out))
+        for end, count in kept.items():
+            for step in self._map.entries.get(end, ()):
+                items_in[step] += count
+            for step in self._map.exits.get(end, ()):
+                items_out[step] += count
+        seconds = self._seconds.copy()
+        return tuple(
+            replace(
+                step,
+                items_in=items_in.get(step),
+                items_out=items_out.get(step),
+                seconds=seconds.get(step, 0.0),
+            )
+            for step in {**items_in, **items_out, **seconds}
+        )
+
+    def _count_records(self, feed: plan.Feed, records: int) -> int:
+        """Count the records that took a shortcut. Returns the number of all, as rows."""
+        if not feed.operations:
+            return records
+        first = feed.operations[0]
+        taken = self._kept[first.label.number, False]
+        for operation in feed.operations if self.has_shortcut else ():
+            for gives in (False, True):
+                self._kept[operation.label.number, gives] += max(0, records - taken)
+        return taken if isinstance(first, plan.MapFrames) and first.reads_batches else records
