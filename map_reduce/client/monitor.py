@@ -72,6 +72,11 @@ class JobMonitor:
         self._final_status: JobStatus | None = None
 
     @property
+    def final_status(self) -> JobStatus | None:
+        """The status at the job's end, if that was seen. It does not ask."""
+        return self._final_status
+
+    @property
     def is_running(self) -> bool:
         """Whether the job was still running at the last request."""
         return self._final_status is None and not self.is_released

@@ -122,13 +122,14 @@ class PipelineStages(NamedTuple):
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
-        is_hidden: as in :class:`StagePlan`.
+        is_hidden, source_names: as in :class:`StagePlan`.
     """
 
     stages: tuple[Stage, ...]
     numbered: bool
     plan_cache: Callable[[SplitInput, str, PutBlock, PutBlock], CachePlan] | None = None
     is_hidden: bool = False
+    source_names: tuple[str, ...] = ()
 
 
 def submit(
@@ -203,7 +204,12 @@ def submit(
 
         if stages is not None:
             plan = StagePlan(
-                stages.stages, split_input.ends, slots, stages.is_hidden, splits_max_for(slots)
+                stages.stages,
+                split_input.ends,
+                slots,
+                stages.is_hidden,
+                splits_max_for(slots),
+                source_names=stages.source_names,
             )
             cache = None
             if stages.plan_cache is not None:

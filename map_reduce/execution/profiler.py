@@ -14,9 +14,13 @@ import enum
 import os
 from collections.abc import Sequence
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from map_reduce.messages.tally import STACKS_MAX
 from map_reduce.util.environment import PACKAGE_FOLDER
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.step_meter import StepMeter
 
 SAMPLE_INTERVAL_S = 0.05
 
@@ -113,15 +117,22 @@ class TimeSampler:
         """
         self._sampled_s = now_s
 
-    def sample(self, frame: FrameType | None, now_s: float) -> None:
-        """Add the time since the last sample. ``frame``: the watched thread's innermost one."""
+    def sample(self, frame: FrameType | None, now_s: float, steps: StepMeter | None = None) -> None:
+        """Add the time since the last sample, also to one of the ``steps``.
+
+        Args:
+            frame: the watched thread's innermost one.
+        """
         if self._sampled_s is None or now_s <= self._sampled_s:
             return
         elapsed_s, self._sampled_s = now_s - self._sampled_s, now_s
         if self.profile is not None and (frames := running_user_frames(frame)):
             self.profile.add(frames, elapsed_s)
-        activity = find_activity([each.f_code.co_filename for each in _list_frames(frame)])
+        frames = _list_frames(frame)
+        activity = find_activity([each.f_code.co_filename for each in frames])
         self.seconds[activity] += elapsed_s
+        if steps is not None:
+            steps.sample(frames, activity is Activity.READING, elapsed_s)
 
     def end(self) -> None:
         """Stop measuring. The time since the last sample does not count."""

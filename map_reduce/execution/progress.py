@@ -12,12 +12,15 @@ import time
 from collections.abc import Callable
 from operator import length_hint
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.work import Rest
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.step_meter import StepMeter
 
 SPLIT_REDUCE_S_MIN = 0.2
 """Keys that take less time together are not worth several tasks."""
@@ -84,6 +87,7 @@ class ProgressTracker:
         has_told_origin: whether the job's functions have asked where a record comes from.
         partitions_left: how many partitions with keys follow the one that is being reduced.
         is_alive: whether the job's functions have given a sign of life since the last report.
+        steps: measures the steps, if the task is one of a pipeline.
     """
 
     window = RecordWindow()  # for attempts that map nothing
@@ -101,6 +105,7 @@ class ProgressTracker:
         self.has_told_origin = False
         self.partitions_left = 0
         self.is_alive = False
+        self.steps: StepMeter | None = None
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
         self._batch = _NO_BATCH
         self._start_s = time.monotonic()

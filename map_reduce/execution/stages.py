@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.functions import LoadedFunctions
@@ -18,6 +18,9 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
 from map_reduce.messages.work import CheckWork, MapWork, StartAttempt
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.step_meter import StepMeter
 
 
 class StageTask(NamedTuple):
@@ -30,6 +33,7 @@ class StageTask(NamedTuple):
         locate: returns the place of the record that is being mapped.
         note_step: in an attempt that traces crashes, it is called before each call of a step.
         note_life: starts the time limit of the current record or key again.
+        meter: measures its steps.
     """
 
     stage: int
@@ -41,6 +45,7 @@ class StageTask(NamedTuple):
     locate: Callable[[], RecordPlace]
     note_step: Callable[[StepLabel], None] | None = None
     note_life: Callable[[], None] = return_none
+    meter: StepMeter | None = None
 
 
 class StepTracer:
@@ -70,6 +75,10 @@ class StepTracer:
 
 class StagedFunctions:
     """The functions of all stages of a job."""
+
+    def make_meter(self, task: StageTask) -> StepMeter | None:
+        """Return what measures the steps of an attempt; None if people see no steps."""
+        return None
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         """Return the functions of an attempt. Raises UserCodeFailure or MapReduceError."""
@@ -102,6 +111,8 @@ def select_functions(
         locate=tracker.tell_place,
         note_life=lambda: setattr(tracker, "is_alive", True),
     )
+    tracker.steps = functions.map.make_meter(task)
+    task = task._replace(meter=tracker.steps)
     if not order.careful or tracker.note is None:
         return functions.map.for_task(task)
     tracker.note = tracer = StepTracer(tracker.note, "reduce" if task.input is None else "map")

@@ -70,6 +70,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
             Only this class reads the field: others ask for labels.
         splits_max: if a stage that shuffles has more splits, neighbouring parts of earlier stages
             are joined. 0: they never are.
+        source_names: those of the first sources, for people.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
@@ -77,6 +78,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     slots: Count
     is_hidden: bool = False
     splits_max: Count = 0
+    source_names: tuple[str, ...] = ()
 
     def label(self, number: int) -> int:
         """Return the number under which people see a stage, or 0 if they see only the job."""

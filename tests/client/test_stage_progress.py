@@ -73,7 +73,6 @@ def test_the_table_of_a_failed_pipeline():
     assert format_stage_lines(list_stages(Progress("failed", stages=stages))) == [
         "stage  state       tasks  records in  items out  shuffled    time  steps",
         "    1  broadcast       1          50         50            100 ms  right side",
-        "    2  skipped                                                     join",
         "    3  done           12       8,000          7   43.2 kB     2 s  count",
         "    4  failed     1 of 4           3                       500 ms  map(?)",
         "    5  not run                                                     sort",

@@ -166,9 +166,7 @@ def _pipeline_view(progress: JobProgress) -> JsonObject | None:
         "columns": [(column, column not in TEXT_COLUMNS) for column in COLUMNS],
         "rows": [(stage.state, format_stage_cells(stage)) for stage in list_shown(progress.stages)],
         "count": len(progress.stages),
-        "names": {
-            str(stage.number): stage.name for stage in progress.stages if stage.tasks_total
-        },
+        "names": {str(stage.number): stage.name for stage in progress.stages if stage.tasks_total},
     }
 
 

@@ -12,6 +12,7 @@ from collections.abc import (
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
+from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.pipeline import explain, placing, steps
 from map_reduce.client.pipeline.arguments import (
     check_count,
@@ -59,12 +60,13 @@ _NO_VALUE: Any = _NoValue()
 class Actions(Generic[T_co]):
     """The base of :class:`Pipeline`: its last step, and the methods that run it."""
 
-    __slots__ = ("_options", "_runner", "_step")
+    __slots__ = ("_last_run", "_options", "_runner", "_step")
 
     def __init__(self, runner: PipelineRunner, step: steps.Step, options: Options) -> None:
         self._runner = runner
         self._step = step
         self._options = options
+        self._last_run: JobMonitor | None = None  # not its handle, which would keep the items
 
     def __repr__(self) -> str:
         return explain.describe_steps(self._step)
@@ -118,7 +120,7 @@ class Actions(Generic[T_co]):
 
         with one_run():
             planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
-            return preview.take_first(self._runner, planned, self._options, count)
+            return preview.take_first(self._runner, planned, self._options, count, self._start)
 
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
         """Return the ``n`` largest items, the largest first; equal ones in their order.
@@ -167,6 +169,7 @@ class Actions(Generic[T_co]):
         first = () if initial is _NO_VALUE else (initial,)
         last = reducing.add_fold(self._step, function, first)
         handle = Actions(self._runner, last, self._options)._run("reduce()", plan.StoreItems())
+        self._last_run = handle._monitor
         folded: U = reducing.get_folded(handle, first)
         return folded
 
@@ -293,7 +296,8 @@ class Actions(Generic[T_co]):
     def explain(self) -> str:
         """Return the stages that would run, and what is fused, combined or broadcast in each.
 
-        With a cache, it also says what :meth:`collect` would reuse, and why not the rest.
+        With a cache, it also says what :meth:`collect` would reuse, and why not the rest. After an
+        action, it also shows that run: the items of each step, and its share of the time.
 
         >>> server.read(["a b"]).flat_map(str.split).count_by().explain()
         stage 1
@@ -310,7 +314,8 @@ class Actions(Generic[T_co]):
         from map_reduce.client.pipeline.later_steps import with_later_steps
 
         fused = with_later_steps(planned.plan, options)
-        return explain.describe_plan(planned._replace(plan=fused), reuse)
+        text = explain.describe_plan(planned._replace(plan=fused), reuse)
+        return explain.with_last_run(text, self._last_run and self._last_run.final_status)
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""
@@ -358,7 +363,12 @@ class Actions(Generic[T_co]):
 
     def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
         with one_run():
-            return self._runner.start(self._plan(action, output), self._options, name)
+            return self._start(self._plan(action, output), name)
+
+    def _start(self, planned: Planned, name: str = "") -> PipelineHandle[Any]:
+        handle = self._runner.start(planned, self._options, name)
+        self._last_run = handle._monitor
+        return handle
 
     def _run_for_table(self, action: str) -> PipelineHandle[Any]:
         """Run the pipeline. The rows of a last step on frames stay in Arrow's form."""
@@ -366,7 +376,7 @@ class Actions(Generic[T_co]):
         operations = [plan.KeepFrames()] if has_frames else []
         with one_run():
             planned = self._plan(action, plan.StoreItems(), *operations)
-            return self._runner.start(planned, self._options)
+            return self._start(planned)
 
     def _best(
         self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
@@ -377,7 +387,7 @@ class Actions(Generic[T_co]):
             last = self._with_earlier_runs(as_rows(last, key, self._runner.open_source))
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
-            handle = self._runner.start(planned, self._options)
+            handle = self._start(planned)
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
             text_traps.check_best(best, as_written(key), where)  # each task can have had too few

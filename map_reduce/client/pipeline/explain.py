@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from map_reduce.client.formatting import format_duration
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
+from map_reduce.messages import JobStatus
 
 
 class PlanText(str):
@@ -61,6 +63,19 @@ def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
     if reuse:
         lines += ["cache", *(f"  {sentence}" for sentence in reuse)]
     return PlanText("\n".join(lines))
+
+
+def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
+    """Add the figures of a run that has ended, if there is one."""
+    if status is None:
+        return planned
+    from map_reduce.client.explain import explain_measured
+
+    run = explain_measured(status.figures, status.progress, combines=None, tally=status.tally)
+    heading = (
+        f"last run, {status.progress.phase} after {format_duration(status.progress.elapsed_s)}"
+    )
+    return PlanText("\n".join([planned, heading, *str(run).splitlines()[1:]]))
 
 
 def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:

@@ -10,7 +10,7 @@ the one before it for as few items as it may need, and these pass through this p
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import islice
 from typing import Any, NamedTuple, cast
@@ -61,12 +61,22 @@ PIECES_MAX = 64
 ROUND_GROWTH = 4
 
 
-def take_first(runner: PipelineRunner, planned: Planned, options: Options, count: int) -> list[Any]:
-    """Run a plan whose output has the limit ``count``, and return its first items."""
+def take_first(
+    runner: PipelineRunner,
+    planned: Planned,
+    options: Options,
+    count: int,
+    start: Callable[[Planned], PipelineHandle[Any]],
+) -> list[Any]:
+    """Run a plan whose output has the limit ``count``, and return its first items.
+
+    Args:
+        start: starts the plan, if it runs as one job.
+    """
     stages = planned.plan.stages
     head = _find_head(stages)
     if head is None:
-        return _first_items(runner.start(planned, options), count)
+        return _first_items(start(planned), count)
     with ExitStack() as cleanup:
         preview = _Preview(runner, planned, options)
         cleanup.callback(preview.close)

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from map_reduce.client.formatting import printable
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.recognition import list_inferred_types
@@ -25,8 +26,10 @@ from map_reduce.errors import FunctionError, shortened
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.job import TTL_S_MAX, Job, Options
+from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
+from map_reduce.util.redaction import redact_links
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
 """The fields of a plan's parts that hold functions of the user."""
@@ -134,7 +137,9 @@ class PipelineRunner:
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)
         stages = PipelineStages(
-            tuple(stage.for_nodes() for stage in plan.stages), plan.needs_line_numbers
+            tuple(stage.for_nodes() for stage in plan.stages),
+            plan.needs_line_numbers,
+            source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
         )
         inputs = [_in_whole_batches(plan, number, data) for number, data in enumerate(inputs)]
         with contextlib.ExitStack() as pins:
@@ -177,6 +182,10 @@ class PipelineRunner:
 def name_plan(plan: PipelinePlan, source_name: str) -> str:
     """Return a name for a pipeline's job: its first input, and the steps of its last stage."""
     return shortened(f"{source_name}: {plan.stages[-1].name}", NAME_CHARACTERS_MAX)
+
+
+def _shown_source(name: str) -> str:
+    return printable(shortened(redact_links(name), NAME_CHARACTERS_MAX))
 
 
 def _pin(data: StoredInput | None, pins: contextlib.ExitStack) -> None:

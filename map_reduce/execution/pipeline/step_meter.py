@@ -165,8 +165,8 @@ class StepMeter:
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
         """Add time to the step that runs in these frames, the innermost first."""
         label = find_running_label(frames)
-        other = self._reader if is_reading else self._rest
-        self._seconds[other if label is None else self._map.steps[label]] += elapsed_s
+        step = None if label is None else self._map.steps.get(label)
+        self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
         """Return the figures of the attempt, which has ended with these counts."""

@@ -11,26 +11,44 @@ from map_reduce.messages.tally import OTHER_STEPS, STEPS_MAX, StepFigures
 _ORDER = {"read": 0, "step": 1, "other": 2, "write": 3}
 
 
+_Key = tuple[int, int, str]
+
+
 class StepTotals:
-    """The sums of some :class:`StepFigures`, one for each step."""
+    """The sums of some :class:`StepFigures`, one for each step. The first name of a step stays."""
 
     def __init__(self) -> None:
-        self._totals: dict[tuple[int, int, str], StepFigures] = {}
+        self._totals: dict[_Key, StepFigures] = {}
+        self._named: set[_Key] = set()  # the steps whose names some figures that count have kept
 
-    def add(self, steps: Iterable[StepFigures], sign: int = 1) -> tuple[StepFigures, ...]:
-        """Add figures, or with the sign -1 subtract them. Returns them with shared texts."""
-        shared = []
+    def add(self, steps: Iterable[StepFigures]) -> tuple[StepFigures, ...]:
+        """Add the figures of a task. Returns what to keep of them: each name is kept only once."""
+        kept = []
         for step in steps:
-            key = _ORDER.get(step.kind, 0), step.number, step.name
-            total = self._totals.get(key) or StepFigures(step.kind, step.number, step.name)
-            self._totals[key] = replace(
-                total,
-                items_in=_add(total.items_in, step.items_in, sign),
-                items_out=_add(total.items_out, step.items_out, sign),
-                seconds=max(0.0, total.seconds + sign * step.seconds),
-            )
-            shared.append(replace(step, kind=total.kind, name=total.name))
-        return tuple(shared)
+            key = self._change(step, 1)
+            kept.append(replace(step, name="") if key in self._named else step)
+            if step.name and step.kind != "other":
+                self._named.add(key)
+        return tuple(kept)
+
+    def take_back(self, steps: Iterable[StepFigures]) -> None:
+        """Subtract what :meth:`add` has returned."""
+        for step in steps:
+            key = self._change(step, -1)
+            if step.name:
+                self._named.discard(key)
+
+    def _change(self, step: StepFigures, sign: int) -> _Key:
+        key = _ORDER.get(step.kind, 0), step.number, step.name if step.kind == "other" else ""
+        total = self._totals.get(key) or StepFigures(step.kind, step.number, "")
+        self._totals[key] = replace(
+            total,
+            name=total.name or step.name,
+            items_in=_add(total.items_in, step.items_in, sign),
+            items_out=_add(total.items_out, step.items_out, sign),
+            seconds=max(0.0, total.seconds + sign * step.seconds),
+        )
+        return key
 
     def shown(self) -> tuple[StepFigures, ...]:
         """The sums in the order of the pipeline, and few enough for a message."""

@@ -97,9 +97,8 @@ class JobTally:
             self._kept[phase, task] = kept
             self._room -= len(kept)
         steps = self._steps.add(tally.steps)
-        if steps and phase:
-            step_bytes = sum(STEP_BYTES + len(step.name) for step in steps)
-            self.step_bytes_max = max(self.step_bytes_max, step_bytes)
+        if phase:
+            self.step_bytes_max = max(self.step_bytes_max, STEP_BYTES * len(steps))
         return replace(
             tally, counters=tuple(counters), skipped=(), stacks=(), warnings=(), steps=steps
         )
@@ -127,7 +126,7 @@ class JobTally:
         self.keys_skipped -= tally.keys_skipped
         self._uncertain -= tally.uncertain
         self._errors.subtract(dict(tally.errors))
-        self._steps.add(tally.steps, -1)
+        self._steps.take_back(tally.steps)
         self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 

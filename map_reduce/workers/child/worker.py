@@ -310,7 +310,7 @@ class WorkerProcess:
             now_s = time.monotonic()
             tracker, run = self._tracker, self._running  # in this order: never the next attempt's
             if run is not None:
-                self._watch.sample(get_thread_frame(self._main), now_s)
+                self._watch.sample(get_thread_frame(self._main), now_s, tracker.steps)
                 tracker.is_preempted = run.number == self._preempted
                 rest = tracker.window.give_back(now_s, is_preempted=tracker.is_preempted)
                 if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:

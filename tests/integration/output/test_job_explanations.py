@@ -55,7 +55,7 @@ def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch
     job.result()
     last_line = capsys.readouterr().err.splitlines()[-1]
     assert last_line.endswith(f"map-reduce: {job.report}")
-    assert " × one core (" in last_line
+    assert " busy on average (" in last_line
     server.startup(["a"], words, count).result()
     assert "map-reduce" not in capsys.readouterr().err, "a job too short for a bar"
 
