@@ -14,8 +14,9 @@ from scheduling_fakes import job
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.jobs.scheduling import partitioning
+from map_reduce.jobs.scheduling.ledger import SIZE_BYTES
 from map_reduce.jobs.scheduling.stages import StageSequence
-from map_reduce.jobs.scheduling.stored import StageEnd
+from map_reduce.jobs.scheduling.stored import SHARD_BYTES_MAX, WIN_BYTES, StageEnd, maps_per_shard
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     BlockRef,
@@ -58,6 +59,7 @@ def check_sizes(splits, partitions, size_bytes):
     """Check a shuffle of all bytes, with evenly spread keys."""
     partitioning.check_partition_count(len(splits), partitions)  # the scheduler's memory
     assert len(msgspec.msgpack.encode(splits)) < SPEC_BYTES_MAX // 8
+    assert maps_per_shard(partitions) * (WIN_BYTES + SIZE_BYTES * partitions) < SHARD_BYTES_MAX // 8
     assert len(splits) >= 3 * SLOTS
     assert max(map(get_split_bytes, splits)) <= size_bytes // 2500
     tasks_max = partitioning.reduce_tasks_max(size_bytes, SLOTS, len(splits))
