@@ -4,8 +4,8 @@
         [--jobs sort join] [--no-kill]
 
 The join is an outer join with a table of a fifth of the size, so both are shuffled. Each job has a
-ring of its own, with one worker on each node, and its answer is checked. The temporary folder needs room for
-about eight times the input.
+ring of its own, with one worker on each node, and its answer is checked. The temporary folder
+needs room for about eight times the input.
 
 "script" is what this process reads and writes, and the next two columns are what the nodes shuffle
 and copy, all as ratios to the input. "processor" is the time of the tasks for each MB.
