@@ -73,6 +73,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     columns: tuple[tuple[str, str], ...] = ()  # see ``writers/columns.py``
     ends_with_columns: bool = False  # the last line of a job's CSV is no row, but ``FileColumns``
     is_as_job: bool = False  # a pipeline has written this file as a job would
+    is_staged: bool = False  # it only lists files: see ``execution/pipeline/staging.py``
 
     @property
     def size_bytes(self) -> int:

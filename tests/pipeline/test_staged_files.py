@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce import ServerInterface
+from map_reduce import Csv, Options, Parquet, ServerInterface
 from map_reduce.client.pipeline import saving
 from map_reduce.client.results import staged_files
 from map_reduce.errors import ConfigError, MapError
@@ -30,8 +30,8 @@ def make_rows(source):
 
 
 def three_tasks(server, middle=""):
-    first, *others = (server.read([one]) for one in [(0, ""), (1, middle), (2, "")])
-    return first.concat(*others).flat_map(make_rows)
+    first, second, third = (server.read([one]) for one in [(0, ""), (1, middle), (2, "")])
+    return first.concat(second).concat(third).flat_map(make_rows)
 
 
 def contents(folder):
@@ -102,8 +102,9 @@ def test_staged_files_are_appended_and_overwrite_their_input(server, tmp_path, c
     assert [*changed][6:] == [True] * 3
     assert len({*contents(out).values()}) == 3
     assert len(contents(out)) == 9
-    server.read(out).filter(lambda row: int(row["half"])).save(out, mode="overwrite")
-    assert server.read(out).count() == 9 * ROWS // 2
+    table = Csv(out) if format == "csv" else Parquet(out)
+    server.read(table).filter(lambda row: int(row["half"])).save(out, mode="overwrite")
+    assert server.read(table).count() == 9 * ROWS // 2
 
 
 def test_a_save_that_fails_leaves_nothing(server, tmp_path):
@@ -129,7 +130,7 @@ def test_the_cache_does_not_depend_on_the_destination(tmp_path, changed, calls):
     source.write_text("a\n")
     widen = calls.noting("widen", lambda line: line * 100_000)
     with ServerInterface(slots=1, quiet=True) as server:
-        lines = server.read(source, cache=True).map(widen)
+        lines = server.read(source, options=Options(cache=True)).map(widen)
         for name in ("first", "second"):
             [path] = lines.save(tmp_path / name, "lines")
             assert path.stat().st_size == 100_001

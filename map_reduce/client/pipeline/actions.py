@@ -39,6 +39,9 @@ from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
 
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.staging import Staging
+
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
 
@@ -226,7 +229,8 @@ class Actions(Generic[T_co]):
         """Write the items, in order, into files ``part-00000…`` of a folder, and return their
         paths.
 
-        The workers write the files. These get their names when all are complete.
+        The workers write the files, straight into the folder if they see it. The files get their
+        names when all are complete.
 
         >>> rows = server.read([{"city": "Rome", "amount": 10}])
         >>> [path] = rows.save("sales.csv", single_file=True, mode="overwrite")
@@ -250,6 +254,7 @@ class Actions(Generic[T_co]):
             OutputError: ``mode`` does not allow the files that are there, or an item cannot be
                 written in this format.
         """
+        from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save_options
 
         if format:
@@ -259,10 +264,13 @@ class Actions(Generic[T_co]):
         check_format(format, TASK_FORMATS)
         check_header(header, format)
         destinations.open_destination(folder, storage_options, options, format).check()
-        handle = self.start(save_as=format, partition_by=options.partition_by)
-        return handle.save(
-            folder, format, header=header, storage_options=storage_options, **options._asdict()
-        )
+        columns, session = options.partition_by, self._runner.session
+        output = plan.WritePartitions(format, columns) if columns else plan.WriteFiles(format)
+        with saving.staging_in(folder, storage_options, options, header, session) as staging:
+            handle = self._run(name_call("save", format), output, staging=staging)
+            return handle.save(
+                folder, format, header=header, storage_options=storage_options, **options._asdict()
+            )
 
     def start(
         self, name: str = "", *, save_as: str = "", partition_by: str | Sequence[str] | None = None
@@ -361,12 +369,16 @@ class Actions(Generic[T_co]):
             return last
         return placing.place_items(last, self._options, shows_order=shows_order)
 
-    def _run(self, action: str, output: plan.StageOutput, name: str = "") -> PipelineHandle[Any]:
+    def _run(
+        self, action: str, output: plan.StageOutput, name: str = "", staging: Staging | None = None
+    ) -> PipelineHandle[Any]:
         with one_run():
-            return self._start(self._plan(action, output), name)
+            return self._start(self._plan(action, output), name, staging)
 
-    def _start(self, planned: Planned, name: str = "") -> PipelineHandle[Any]:
-        handle = self._runner.start(planned, self._options, name)
+    def _start(
+        self, planned: Planned, name: str = "", staging: Staging | None = None
+    ) -> PipelineHandle[Any]:
+        handle = self._runner.start(planned, self._options, name, staging)
         self._last_run = handle._monitor
         return handle
 

@@ -133,7 +133,9 @@ class PipelineHandle(JobControl, Generic[T]):
             )
         if saved_as:
             parts = self._reader.parts(status)
-            files = saving.save_parts(parts, destination, format, self._session, header)
+            files = saving.save_parts(
+                parts, destination, format, self._session, header, storage_options
+            )
         elif self._is_as_job:
             files = save.save((), destination, format, header=header)
         else:

@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -30,6 +30,9 @@ from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.redaction import redact_links
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.staging import Staging
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
 """The fields of a plan's parts that hold functions of the user."""
@@ -75,7 +78,9 @@ class PipelineRunner:
         weakref.finalize(source, release_in_a_thread, datasets).atexit = False
         return source
 
-    def start(self, planned: Planned, options: Options, name: str = "") -> PipelineHandle[Any]:
+    def start(
+        self, planned: Planned, options: Options, name: str = "", staging: Staging | None = None
+    ) -> PipelineHandle[Any]:
         """Submit a plan. Raises as ``ServerInterface.startup``."""
         self.session.check_usable()
         sources = cast("Sequence[PipelineSource]", planned.sources)
@@ -89,7 +94,7 @@ class PipelineRunner:
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
-            return self.submit(plan, inputs, options, name, stored, source_names)
+            return self.submit(plan, inputs, options, name, stored, source_names, staging)
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
         """Submit a plan whose items only this script uses, and that stay until it ends."""
@@ -125,6 +130,7 @@ class PipelineRunner:
         name: str,
         stored: Sequence[StoredInput] = (),
         source_names: Sequence[str] = (),
+        staging: Staging | None = None,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -132,7 +138,7 @@ class PipelineRunner:
             from map_reduce.client.pipeline.later_steps import with_later_steps
 
             plan = with_later_steps(plan, options)
-        program = PipelineProgram(plan)
+        program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         if options.backups is None:  # a second attempt would call functions twice
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)
@@ -159,6 +165,9 @@ class PipelineRunner:
                 _name_unpicklable_step(plan)
                 raise
             pins.pop_all()
+        if staging is not None:  # the copy for replay must not have the credentials of a store
+            program = PipelineProgram(plan)
+            job = Job(program, program, None, name, options)
         handle: PipelineHandle[Any] = PipelineHandle(
             self.session,
             submitted._replace(inferred_types=list_inferred_types(inputs)),

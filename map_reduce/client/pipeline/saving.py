@@ -35,6 +35,7 @@ from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.base import msgpack_decoder
+from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
 from map_reduce.util.redaction import redact_address
 from map_reduce.writers.columns import JOB, PIPELINE
@@ -56,7 +57,8 @@ def staging_in(
     It is removed at the end. But a job on a cluster goes on after an interrupt, and keeps it.
     """
     destination = locate_folder(folder)
-    if options.single_file or redact_address(destination) != destination:  # parts would name it
+    has_secret = is_address(destination) and redact_address(destination) != destination
+    if options.single_file or has_secret:  # the parts of tasks name the place
         yield None
         return
     storage = Storage(options=encode_storage_options(storage_options))

@@ -18,14 +18,18 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline import partitions
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.pipeline import partitions, plan
+from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.stages import StageTask
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.storage.local import is_address
@@ -60,6 +64,9 @@ class Staging(msgspec.Struct, frozen=True):
     header: OtherHeader
     host: str
 
+    def program_for(self, pipeline: plan.PipelinePlan) -> StagingProgram:
+        return StagingProgram(pipeline, self)
+
 
 class StagedFile(msgspec.Struct, frozen=True, array_like=True):
     """A file in a staging folder. Its part describes it, but has no contents.
@@ -85,6 +92,21 @@ def to_other_header(header: Header) -> OtherHeader:
     return False if header is False else tuple(header)
 
 
+class StagingProgram(PipelineProgram):
+    """The functions of a pipeline whose last stage stages its files."""
+
+    def __init__(self, pipeline: plan.PipelinePlan, staging: Staging) -> None:
+        super().__init__(pipeline)
+        self._staging = staging
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        functions = super().for_task(task)
+        if functions.open_writer is None or task.stage < len(self.plan.stages):
+            return functions
+        open_writer: Any = partial(StagingWriter, self._staging, functions.open_writer)
+        return functions._replace(open_writer=open_writer)
+
+
 class StagingWriter:
     """Acts as the writer that ``open_writer`` returns, and stages its files at the end."""
 
@@ -107,14 +129,14 @@ class StagingWriter:
         if part.ref is None or self._staging.folder in _unreachable:  # a small part is not worth it
             return part
         try:
-            files = self._stage(part)
+            files = msgspec.msgpack.encode(self._stage(part))
         except Exception as error:  # noqa: BLE001  each store has its own errors
             reason = type(error).__name__  # its text can contain credentials
             log.debug("%s cannot be used here: %s", self._staging.folder, reason)
             return part
         self._output.unlink()
         with contextlib.closing(ResultWriter(self._output, digests=self._digests)) as writer:
-            writer.add_pickled([(msgspec.msgpack.encode(files), part.records)])
+            writer.add_pickled([(files, part.records)])
             listing = writer.finish()
         return replace(part, inline=listing.inline, ref=listing.ref, is_staged=True)
 
