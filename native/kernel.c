@@ -9,6 +9,7 @@
  */
 
 #include "allocator.h"
+#include "arrow_values.h"
 #include "cells.h"
 #include "collect.h"
 #include "column_groups.h"
@@ -26,13 +27,14 @@
 #include "table_type.h"
 
 /* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
-#define VERSION 19
+#define VERSION 20
 
 static PyMethodDef scanners[] = {
     {"scan_lines", scan_lines, METH_VARARGS, NULL},
     {"scan_csv", scan_csv, METH_VARARGS, NULL},
     {"scan_json", scan_json, METH_VARARGS, NULL},
     {"scan_arrow", scan_arrow, METH_VARARGS, NULL},
+    {"arrow_values", arrow_values, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

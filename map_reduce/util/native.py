@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns
 
-VERSION = 19
+VERSION = 20
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -262,6 +262,13 @@ class Compiled(CompiledColumns, Protocol):
         """Return a parser that stops at rows that equal one of ``headers``. The other arguments are
         as in :class:`~map_reduce.messages.splits.Rows`. Raises ValueError if the separator is
         unusual, or if named rows have no columns."""
+
+    def arrow_values(
+        self, kind: str, width: int, scale: int, made: type | None, offset: int, rows: int,
+        valid: Any, items: Any, texts: tuple[Any, ...], /,
+    ) -> list[Any] | None:  # fmt: skip
+        """Return the values of an array, as ``readers/tables/plain_columns.py`` describes it; None
+        if one of them is not plain."""
 
     def rows_of(
         self, names: tuple[Any, ...], columns: tuple[tuple[Any, ...], ...], /

@@ -24,6 +24,7 @@ from pyarrow import types
 
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.readers.placeholders import InvalidTime, PandasValue, pandas_value
+from map_reduce.readers.tables.plain_columns import plain_values
 
 Converter = Callable[[Any], Any]
 """Returns the Python value of a scalar of pyarrow."""
@@ -71,8 +72,10 @@ def column_values(
 
 
 def _to_list(column: Any) -> list[Any]:
-    """Return what ``to_pylist`` returns. That is slow for dates, timestamps and decimals, so Arrow
-    writes these as text, and Python parses it."""
+    """Return what ``to_pylist`` returns. That is slow for dates, timestamps and decimals, so
+    unless compiled code takes these, Arrow writes them as text, and Python parses it."""
+    if (plain := plain_values(column)) is not None:
+        return plain
     kind = column.type
     if len(column) >= PARSED_VALUES_MIN:
         if types.is_date32(kind):
