@@ -23,13 +23,15 @@ class StageInput(msgspec.Struct, frozen=True, array_like=True):
 
     A join is planned in two ways, and the size of one side decides between them. So the input is
     only mapped if the outputs of all stages in ``broadcasts`` are small enough to be sent to every
-    worker, and that of the stage ``unless_broadcast``, if there is one, is not.
+    worker, and those of the stage ``unless_broadcast``, if there is one, and of the stages in
+    ``too_large`` are not. The output of a skipped stage is small enough.
     """
 
     stage: Count = 0
     source: Count = 0
     broadcasts: tuple[Count, ...] = ()
     unless_broadcast: Count = 0
+    too_large: tuple[Count, ...] = ()
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True):
@@ -66,12 +68,15 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
             it, so that all masters choose the same.
         is_hidden: it is an ordinary job, whose three stages read its input, call map, and reduce.
             Only this class reads the field: others ask for labels.
+        splits_max: if a stage that shuffles has more splits, neighbouring parts of earlier stages
+            are joined. 0: they never are.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
     source_ends: tuple[Count, ...]
     slots: Count
     is_hidden: bool = False
+    splits_max: Count = 0
 
     def label(self, number: int) -> int:
         """Return the number under which people see a stage, or 0 if they see only the job."""
