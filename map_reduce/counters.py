@@ -202,10 +202,13 @@ class TaskFunction(NamedTuple):
         end: called once, after the last record or key; returns the remaining pairs of map, or the
             remaining keys of reduce with their results, which follow the task's other results. Not
             called after a failure.
+        stream: if not None, a faster way than ``call`` to map many records. It gets iterators of
+            the keys and the records, and takes a record only after the pairs of the one before.
     """
 
     call: Callable[[Any, Any], Any]
     end: Callable[[], Iterable[tuple[Any, Any]]]
+    stream: Callable[[Iterator[Any], Iterator[Any]], Iterator[Any]] | None = None
 
 
 class PerTask:

@@ -29,7 +29,8 @@ def begin_task(function: Any, *, record_by_record: bool = False) -> TaskFunction
         return function.begin_record_by_record() if record_by_record else function.begin()
     if isinstance(function, CountingMap):
         counted = begin_task(function.map, record_by_record=record_by_record)
-        return TaskFunction(CountingMap(counted.call), lambda: with_ones(counted.end()))
+        stream = counted.stream and CountingMap(counted.stream)
+        return TaskFunction(CountingMap(counted.call), lambda: with_ones(counted.end()), stream)
     if isinstance(function, SortingReduce):
         inner = begin_task(function.reduce)
         return TaskFunction(SortingReduce(inner.call, function.key), inner.end)

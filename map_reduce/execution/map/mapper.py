@@ -8,6 +8,7 @@ The loop is the one that a programmer would write by hand::
 ``add`` is compiled code of the collector (``collectors/``), and takes a list of plain pairs. At the
 first other result, such as a generator, the rest of the batch becomes one *stream* of pairs. A
 stream is added in chunks, so memory is checked even while one record gives a million pairs.
+The steps of a pipeline make such a stream of each batch (``pipeline/fusion.py``).
 
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
 changing the collector. Their size follows the growth of memory (:class:`BatchSizer`). Skipping bad
@@ -19,10 +20,12 @@ Rows that were read as cells need no call. They are grouped, and come as a strea
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.counters import TaskFunction
 from map_reduce.errors import BadPairError
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.collectors.contract import (
@@ -53,14 +56,12 @@ class Mapper:
 
     Args:
         function: the map function, with any wrappers.
-        end: returns the pairs that the function gives after the last record.
         grouper: takes the rows that were read as cells, if there can be any.
     """
 
     def __init__(
         self,
-        function: Callable[[Any, Any], Any],
-        end: Callable[[], Any],
+        function: TaskFunction,
         cursor: SplitCursor,
         collector: Collector,
         context: CollectorContext,
@@ -68,8 +69,7 @@ class Mapper:
         grouper: ColumnGrouper | None = None,
     ) -> None:
         self._grouper = grouper
-        self._function = function
-        self._end = end
+        self._function, self._end, self._stream = function
         self._cursor = cursor
         self._collector = collector
         self._changes = context.changes
@@ -85,8 +85,15 @@ class Mapper:
             InputError: the split cannot be read.
             RestartNeeded: the collector cannot go on.
         """
+        tracker, locate = self._tracker, self._tracker.locate
+        tracker.origin, tracker.locate = self._cursor.origin, self._cursor.locate
+        try:
+            return self._map_all()
+        finally:  # the cursor refers to the tracker, and such a cycle would keep its records alive
+            tracker.origin, tracker.locate = return_none, locate
+
+    def _map_all(self) -> EncodedSegments:
         cursor = self._cursor
-        self._tracker.origin, self._tracker.locate = cursor.origin, cursor.locate
         try:
             for keys, records in cursor.read(self._batch_sizer):
                 if type(cursor.batch.values) is ScannedRows:
@@ -118,6 +125,10 @@ class Mapper:
                 self._add_stream(self._grouper.take_pairs(self._collector))
 
     def _map_batch(self, keys: Iterator[Any], records: Iterator[Any]) -> None:
+        if self._stream is not None:
+            self._add_stream(self._stream(keys, records))
+            deque(keys, maxlen=0)  # keys that are left would tell the cursor of an early end
+            return
         function, add = self._function, self._collector.add
         try:
             for key, record in zip(keys, records, strict=False):

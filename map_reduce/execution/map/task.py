@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from map_reduce.counters import TaskFunction
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
@@ -154,7 +155,7 @@ class MapPhase:
         self, collector: Collector, function: Callable[[Any, Any], Any], context: CollectorContext
     ) -> MappedSplit:
         note, bad_records = self._note, self._bad_records
-        function, end = begin_task(function, record_by_record=bad_records is not None)
+        function, end, stream = begin_task(function, record_by_record=bad_records is not None)
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
             from map_reduce.execution.map.column_groups import ColumnGrouper
@@ -173,7 +174,9 @@ class MapPhase:
 
             groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
             function = SkippingMap(function, cursor, bad_records, groups, context.sorts, note)
-        segments = Mapper(function, end, cursor, collector, context, self._tracker, grouper).run()
+        is_wrapped = note is not None or bad_records is not None
+        mapping = TaskFunction(function, end, None if is_wrapped else stream)
+        segments = Mapper(mapping, cursor, collector, context, self._tracker, grouper).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
 
     def _find_wanted_cells(self) -> WantedCells | None:

@@ -13,14 +13,13 @@ This module is imported only if a pipeline has frames.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
-from itertools import chain
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
 import pyarrow as pa
 
 from map_reduce.execution.pipeline import fusion
-from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction, ItemPairs
+from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction
 from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.readers.tables.arrow_values import simplify
@@ -61,28 +60,22 @@ def in_frames(
         function: gets a list of items and :class:`ArrowRows`.
         reads_batches: whether each item is a record batch, whose rows are meant.
     """
-    run = fusion.make_batch_runner(function, label, rest)
     held: list[Any] = []
     missing = size
 
-    def add(rows: list[Any] | ArrowRows) -> ItemPairs:
+    def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
         nonlocal held, missing
-        batches, start = [], 0
-        while start < len(rows):
-            part = rows[start : start + missing]
-            held += part if isinstance(part, list) else [part]
-            start, missing = start + len(part), missing - len(part)
-            if not missing:
-                batches.append(held)
-                held, missing = [], size
-        return chain.from_iterable(map(run, batches)) if batches else []
+        for item in items:
+            if reads_batches and type(item) is not ArrowRows:
+                item = ArrowRows(simplify(pa.Table.from_batches([item])))
+            rows, start = item if type(item) is ArrowRows else [item], 0
+            while start < len(rows):
+                part = rows[start : start + missing]
+                held += part if isinstance(part, list) else [part]
+                start, missing = start + len(part), missing - len(part)
+                if not missing:
+                    batch, held, missing = held, [], size
+                    yield batch
 
-    def add_record_batch(batch: Any) -> ItemPairs:
-        return add(ArrowRows(simplify(pa.Table.from_batches([batch]))))
-
-    def end() -> ItemPairs:
-        if held:
-            yield from run(held)
-        yield from rest.end()
-
-    return ItemChain(add_record_batch if reads_batches else lambda item: add([item]), add, end, add)
+    batched = fusion.over_batches(function, fill, lambda: held, label, rest)
+    return batched._replace(frame=batched.one)

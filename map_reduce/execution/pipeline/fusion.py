@@ -1,134 +1,263 @@
-"""Fuses the operations on items into one function.
+"""Fuses the operations on items into one stream.
 
-Each operation is put in front of a :class:`ItemChain`, which is all that follows it, and gives a
-new one. A chain takes one item or a list of them, and returns the pairs for the task's collector.
+Each operation is put in front of an :class:`ItemChain`, which is all that follows it, and gives a
+new one. A chain takes items, and returns the pairs for the task's collector.
 
-An item passes from function to function by itself, until an operation makes several of it. These
-go on as a list, through one operation after another. That is faster, and it is the order of calls
-that the same steps have on a list.
+Each step is a generator that takes one item at a time from the step before it. So no items pile up
+between steps, an item that is dropped costs nothing more, and the record that was read last is the
+one that is being worked on. The innermost frame with a ``label`` tells which step is running.
 """
 
 from __future__ import annotations
 
+import gc
+import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, repeat
-from operator import length_hint
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown
+from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 
-ITEMS_AT_A_TIME = 1 << 12
-"""If one item gives more items than this, they go on in several lists."""
+ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 4, 1 << 12
+"""How many items are taken from a generator at first, and at most, before they go on."""
+
+LIST_BYTES_MAX, LIST_S_MAX = 4 << 20, 0.01
+"""Fewer are taken if they would be larger, or take longer. Some objects hide their size, but it
+takes time to fill them."""
+
+_SEVERAL: Any = object()
 
 ItemFunction = Callable[[Any], Any]
 ItemPairs = Iterable[Any]
+ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
+
+
+class StepCount:
+    """How many items a step has passed on, in the streams that have ended."""
+
+    def __init__(self, label: StepLabel) -> None:
+        self.label = label
+        self.items_out = 0
 
 
 class ItemChain(NamedTuple):
     """Some operations, up to the end of a stage.
 
     Attributes:
+        many: returns the pairs of some items. It takes each item only when more pairs are needed.
         end: returns the pairs of the items that are still held, after the last one.
         frame: takes the rows of a frame as ``ArrowRows``; None if they have to become dicts.
+        counts: those of its steps, in their order.
     """
 
-    one: Callable[[Any], ItemPairs]
-    many: Callable[[list[Any]], ItemPairs]
+    many: ItemStream
     end: Callable[[], ItemPairs] = no_final_pairs
     frame: Callable[[Any], ItemPairs] | None = None
+    counts: tuple[StepCount, ...] = ()
+
+    def one(self, item: Any) -> Iterator[Any]:
+        """Return the pairs of a single item."""
+        return self.many((item,))
 
 
-AS_PAIRS = ItemChain(lambda pair: [pair], lambda pairs: pairs)
+AS_PAIRS = ItemChain(iter)
 """The end of a stage whose items are its pairs."""
 
-AS_VALUES = ItemChain(lambda item: [(None, item)], lambda items: list(zip(repeat(None), items)))
+AS_VALUES = ItemChain(lambda items: zip(repeat(None), items))
 
 AS_MARKS = ItemChain(
-    lambda item: [(None, None)],
-    lambda items: [(None, None)] * len(items),
+    lambda items: ((None, None) for _ in items),
     frame=lambda rows: repeat((None, None), len(rows)),
 )
 """The end of a stage that only counts its items, so that they need not pickle."""
 
-AS_KEYS = ItemChain(lambda key: [(key, 1)], lambda keys: zip(keys, repeat(1)))
+AS_KEYS = ItemChain(lambda keys: zip(keys, repeat(1)))
 
 
 def keyed_by(get_key: Callable[[], Any]) -> ItemChain:
     """Return the end of a stage that gives each item a key which depends on its record alone."""
+    return ItemChain(lambda items: ((get_key(), item) for item in items))
+
+
+def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: ItemChain) -> ItemChain:
+    """Return the chain that begins with a generator of the label, a count and the items."""
+    count, many = StepCount(label), rest.many
     return ItemChain(
-        lambda item: [(get_key(), item)], lambda items: list(zip(repeat(get_key()), items))
+        lambda items: many(step(label, count, items)), rest.end, None, (count, *rest.counts)
     )
 
 
 def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by the function's result."""
-    rest_one, rest_many = rest.one, rest.many
+    return _put_before(partial(_transform, function), label, rest)
 
-    def one(item: Any) -> ItemPairs:
-        try:
-            result = function(item)
-        except BaseException as error:
-            raise StepFailure(label, item, error) from error
-        return rest_one(result)
 
-    def many(items: list[Any]) -> ItemPairs:
-        remaining = iter(items)
-        try:
-            results = [function(item) for item in remaining]
-        except BaseException as error:
-            raise StepFailure(label, _last_taken(items, remaining), error) from error
-        return rest_many(results)
-
-    return ItemChain(one, many, rest.end)
+def _transform(
+    function: ItemFunction, label: StepLabel, count: StepCount, items: Iterable[Any]
+) -> Iterator[Any]:
+    passed = 0
+    try:
+        for item in items:
+            try:
+                result = function(item)
+            except BaseException as error:
+                raise StepFailure(label, item, error) from error
+            passed += 1
+            yield result
+    finally:
+        count.items_out += passed
 
 
 def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Keep the items for which the function's result is true."""
-    rest_one, rest_many = rest.one, rest.many
-
-    def one(item: Any) -> ItemPairs:
-        try:
-            if not function(item):
-                return []
-        except BaseException as error:
-            raise StepFailure(label, item, error) from error
-        return rest_one(item)
-
-    def many(items: list[Any]) -> ItemPairs:
-        remaining = iter(items)
-        try:
-            kept = [item for item in remaining if function(item)]
-        except BaseException as error:
-            raise StepFailure(label, _last_taken(items, remaining), error) from error
-        return rest_many(kept)
-
-    return ItemChain(one, many, rest.end)
+    return _put_before(partial(_select, function), label, rest)
 
 
-def _last_taken(items: list[Any], remaining: Iterator[Any]) -> Any:
-    return items[len(items) - length_hint(remaining) - 1]
+def _select(
+    function: ItemFunction, label: StepLabel, count: StepCount, items: Iterable[Any]
+) -> Iterator[Any]:
+    passed = 0
+    try:
+        for item in items:
+            try:
+                if not function(item):
+                    continue
+            except BaseException as error:
+                raise StepFailure(label, item, error) from error
+            passed += 1
+            yield item
+    finally:
+        count.items_out += passed
 
 
 def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by all the items that the function returns."""
-    rest_one, rest_many, rest_frame = rest.one, rest.many, rest.frame
+    if rest.frame is None:
+        return _put_before(partial(_expand, function, None), label, rest)
+    count, frames = StepCount(label), list[Any]()
 
-    def one(item: Any) -> ItemPairs:
-        try:
-            results = function(item)
-        except BaseException as error:
-            raise StepFailure(label, item, error) from error
-        if type(results) is list and (count := len(results)) <= ITEMS_AT_A_TIME:
-            return rest_one(results[0]) if count == 1 else rest_many(results)
-        if rest_frame is not None and (rows := _keep_in_arrow(results, label, item)) is not None:
-            return rest_frame(rows) if rows else []
-        return chain.from_iterable(map(rest_many, _in_lists(results, label, item)))
+    def streams(items: Iterable[Any]) -> Iterator[ItemPairs]:
+        remaining = iter(items)
+        while True:
+            yield rest.many(_expand(function, frames, label, count, remaining))
+            if not frames:
+                return
+            assert rest.frame is not None
+            count.items_out += len(frames[0])
+            yield rest.frame(frames.pop())
 
-    return ItemChain(one, lambda items: chain.from_iterable(map(one, items)), rest.end)
+    return ItemChain(
+        lambda items: chain.from_iterable(streams(items)), rest.end, None, (count, *rest.counts)
+    )
+
+
+def _expand(
+    function: ItemFunction,
+    frames: list[Any] | None,
+    label: StepLabel,
+    count: StepCount,
+    items: Iterable[Any],
+) -> Iterator[Any]:
+    """If there is a list for ``frames``, stop at a result that stays in Arrow's form, and add it."""
+    passed = 0
+    try:
+        for item in items:
+            try:
+                results = function(item)
+            except BaseException as error:
+                raise StepFailure(label, item, error) from error
+            if type(results) is list:
+                passed += len(results)
+                yield from results
+            elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
+                for some in _in_lists(results, label, item):
+                    passed += len(some)
+                    yield from some
+                    del some  # this reference would count as one of the generator
+            elif rows:
+                frames.append(rows)
+                return
+    finally:
+        count.items_out += passed
+
+
+class Lookup(NamedTuple):
+    """How a join finds the result for a dict with a plain key, without calls of functions.
+
+    Attributes:
+        get_key: gives the key of a dict, or raises KeyError.
+        first, later: as in ``JoinTable``.
+        keeps: True or False: the result is the item, if it has a match or if it has none. None: it
+            is a pair, with the item on the left if ``is_left``, and then ``extra``.
+        is_ready: whether ``join`` has seen enough keys for its checks.
+    """
+
+    get_key: ItemFunction
+    first: dict[Any, Any]
+    later: dict[Any, list[Any]]
+    keeps: bool | None
+    keeps_unmatched: bool
+    is_left: bool
+    extra: tuple[Any, ...]
+    is_ready: Callable[[], bool]
+
+
+def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
+    """Do what :func:`expand` does with ``join``, which is called only for unusual items."""
+
+    def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
+        if lookup.is_ready():
+            return _probe(join, lookup, label, count, items)
+        return _expand(join, None, label, count, items)
+
+    return _put_before(step, label, rest)
+
+
+def _probe(
+    join: ItemFunction, lookup: Lookup, label: StepLabel, count: StepCount, items: Iterable[Any]
+) -> Iterator[Any]:
+    get_key, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
+    passed, plain = 0, PLAIN
+    try:
+        for item in items:
+            try:
+                key = get_key(item) if type(item) is dict else None
+            except KeyError:
+                key = None
+            try:
+                if type(key) not in plain and not (
+                    type(key) is tuple and plain.issuperset(map(type, key))
+                ):
+                    result = _SEVERAL
+                elif keeps is not None:
+                    if (key in first) is not keeps:
+                        continue
+                    result = item
+                elif key not in first and not keeps_unmatched:
+                    continue
+                elif key in later:
+                    result = _SEVERAL
+                else:
+                    other = first.get(key)
+                    result = ((item, other) if is_left else (other, item)) + extra
+                if result is _SEVERAL:
+                    results = join(item)
+            except BaseException as error:
+                raise StepFailure(label, item, error) from error
+            if result is _SEVERAL:
+                passed += len(results)
+                yield from results
+            else:
+                passed += 1
+                yield result
+    finally:
+        count.items_out += passed
 
 
 def _is_frame(results: Any) -> bool:
@@ -152,20 +281,24 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
 
 
 def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
-    """Yield the results of a function for an item in lists of limited length.
+    """Yield the results of a function for an item in lists that take little memory.
 
     A generator can change an item after it has yielded it, and on a list the next step would see
     the change. So the items that it still holds wait for the next list.
     """
     held: list[Any] = []
+    length = ITEMS_AT_FIRST
     try:
         remaining = iterate_results(results)
         may_change = remaining is results
         while True:
-            wanted = max(ITEMS_AT_A_TIME, 2 * len(held))
+            wanted, start_s = max(length, 2 * len(held)), time.perf_counter()
             held += islice(remaining, wanted - len(held))
             if len(held) < wanted:
                 break
+            in_time = wanted * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
+            fitting = min(int(in_time), LIST_BYTES_MAX // _estimate_bytes(held[-1]))
+            length = max(2, min(8 * length, fitting, ITEMS_AT_A_TIME))
             finished = _count_finished(held) if may_change else wanted
             items, held = held[:finished], held[finished:]
             yield items
@@ -175,6 +308,16 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
     except BaseException as error:
         raise StepFailure(label, item, error) from error
     yield held
+
+
+def _estimate_bytes(item: Any) -> int:
+    """Return about the size of an item, from the first objects of its upper levels."""
+    level, total = [item], 1
+    for _ in range(3):
+        total += sum(sys.getsizeof(part, 0) for part in level)
+        containers = [part for part in level if isinstance(part, tuple | list | dict)]
+        level = gc.get_referents(*containers)[:32]
+    return total
 
 
 def _count_finished(items: list[Any]) -> int:
@@ -209,38 +352,45 @@ def iterate_results(results: Any) -> Iterator[Any]:
 
 def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each ``size`` items by the items that the function returns for their list."""
-    run = make_batch_runner(function, label, rest)
     held: list[Any] = []
 
-    def many(items: list[Any]) -> ItemPairs:
-        held.extend(items)
-        if len(held) < size:
-            return []
-        full = len(held) - len(held) % size
-        batches = [held[first : first + size] for first in range(0, full, size)]
-        del held[:full]
-        return chain.from_iterable(map(run, batches))
+    def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
+        nonlocal held
+        remaining = iter(items)
+        while True:
+            held += islice(remaining, size - len(held))
+            if len(held) < size:
+                return
+            batch, held = held, []
+            yield batch
+
+    return over_batches(function, fill, lambda: held, label, rest)
+
+
+def over_batches(
+    function: ItemFunction,
+    fill: Callable[[Iterable[Any]], Iterable[list[Any]]],
+    get_held: Callable[[], list[Any]],
+    label: StepLabel,
+    rest: ItemChain,
+) -> ItemChain:
+    """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
+    expanded = expand(function, label, rest)
+    run = partial(_without_origin, expanded.one)
 
     def end() -> ItemPairs:
-        if held:
+        if held := get_held():
             yield from run(held)
         yield from rest.end()
 
-    return ItemChain(lambda item: many([item]), many, end)
-
-
-def make_batch_runner(
-    function: ItemFunction, label: StepLabel, rest: ItemChain
-) -> Callable[[list[Any]], ItemPairs]:
-    """Return the function that gives the pairs of one batch."""
-    return partial(_without_origin, expand(function, label, rest).one)
+    return expanded._replace(many=lambda items: chain.from_iterable(map(run, fill(items))), end=end)
 
 
 def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
     """Return the pairs of a batch. Meanwhile ``origin()`` raises, as a batch has many records."""
 
     def in_lists() -> Iterator[list[Any]]:
-        pairs = chain.from_iterable(map(run, [batch]))
+        pairs = iter(run(batch))
         while True:
             with providing_origins(lambda: None):
                 some = list(islice(pairs, ITEMS_AT_A_TIME))

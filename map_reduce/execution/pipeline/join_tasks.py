@@ -6,10 +6,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 from map_reduce.execution.pipeline import joins, plan, side_columns
+from map_reduce.execution.pipeline.fusion import Lookup
 from map_reduce.execution.pipeline.keys import KeyFunction, as_written
 from map_reduce.execution.pipeline.packing import unpack_item
 from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
@@ -35,8 +37,10 @@ class BroadcastJoin:
 
     def begin_task(
         self, operation: plan.ProbeBroadcast
-    ) -> tuple[joins.ItemExpander, Callable[[], None]]:
-        """Return the function that joins an item, and one to call after the last item."""
+    ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], None]]:
+        """Return the function that joins an item, the shortcut for usual items if there is one, and
+        a function to call after the last item."""
+        extra: tuple[Any, ...] = ()
         seen: list[Any] = []
         is_stored = isinstance(operation, plan.ProbeStored)
         get_key = joins.join_key_function(0 if is_stored else operation.key, seen)
@@ -47,8 +51,26 @@ class BroadcastJoin:
             probe = joins.probe_stored(operation, probe)
         if isinstance(operation, plan.ProbeRows):
             blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
-            probe = side_columns.with_blanks(probe, blanks)
-        return probe, partial(self._check_keys, operation, seen)
+            probe, extra = side_columns.with_blanks(probe, blanks), (blanks,)
+        lookup = None if is_stored or self._empty_keys else self._look_up(operation, extra, seen)
+        return probe, lookup, partial(self._check_keys, operation, seen)
+
+    def _look_up(
+        self, operation: plan.ProbeBroadcast, extra: tuple[Any, ...], seen: list[Any]
+    ) -> Lookup | None:
+        key = operation.key
+        names = key if isinstance(key, tuple) and len(key) > 1 else (key,)
+        if not all(type(name) is str for name in names):
+            return None
+        return Lookup(
+            itemgetter(*names),
+            *self._table,
+            keeps={"semi": True, "anti": False}.get(operation.how),
+            keeps_unmatched=operation.keeps_unmatched,
+            is_left=operation.is_left,
+            extra=extra,
+            is_ready=lambda: len(seen) >= text_traps.KEYS_MAX,
+        )
 
     def _watch_empty_keys(self, get_key: KeyFunction, where: str) -> KeyFunction:
         untold = self._empty_keys

@@ -76,7 +76,7 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
         if seen is not None and value is not None:
             seen.append(value)
             seen = seen if len(seen) < KEYS_MAX else None
-        if type(value) in PLAIN:
+        if type(value) in PLAIN or (type(value) is tuple and PLAIN.issuperset(map(type, value))):
             return value
         if any(map(_is_unknown, value)) if has_columns else _is_unknown(value):
             return None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -102,7 +102,7 @@ class LaterStepsWriter(ResultWriter):
         values = unpack_items(values) if self._form.is_packed else values
         items = zip(keys, values, strict=True) if self._form.has_keys else iter(values)
         if self._steps is not None:
-            pairs = chain.from_iterable(map(self._steps.one, self._while_quick(items)))
+            pairs = self._steps.many(self._while_quick(items))
             try:
                 self._store(map(itemgetter(1), pairs), self._combiner)
             except StepFailure as failed:
@@ -172,9 +172,11 @@ def _explain(failed: StepFailure) -> UserCodeFailure:
 
 def resume(steps: ItemChain, rest: ItemChain) -> ItemChain:
     """Return the chain of the next stage: deferred items take ``steps``, the others ``rest``."""
-    steps_one, rest_one = steps.one, rest.one
 
-    def one(item: Any) -> Iterable[Any]:
-        return steps_one(item.item) if type(item) is Deferred else rest_one(item)
+    def run(kind: type, items: Iterable[Any]) -> Iterator[Any]:
+        return steps.many(map(itemgetter(0), items)) if kind is Deferred else rest.many(items)
 
-    return ItemChain(one, lambda items: chain.from_iterable(map(one, items)), steps.end)
+    def many(items: Iterable[Any]) -> Iterator[Any]:
+        return chain.from_iterable(starmap(run, groupby(items, type)))
+
+    return steps._replace(many=many, frame=None)

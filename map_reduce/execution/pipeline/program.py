@@ -86,10 +86,16 @@ class _FusedMap(PerTask):
         return self._begin(self._fuse(False))
 
     def _begin(self, chain: ItemChain) -> TaskFunction:
-        one = chain.one
+        many = chain.many
         if self._is_keyed:
-            return TaskFunction(lambda key, value: one((key, value)), chain.end)
-        return TaskFunction(lambda _, record: one(record), chain.end)
+            return TaskFunction(
+                lambda key, value: many([(key, value)]),
+                chain.end,
+                lambda keys, values: many(zip(keys, values, strict=False)),
+            )
+        return TaskFunction(
+            lambda _, record: many([record]), chain.end, lambda _, records: many(records)
+        )
 
 
 class _StageProgram:
@@ -217,8 +223,11 @@ class _StageProgram:
         load = partial(
             BroadcastJoin, operation, _written_key(side), task.outputs[stage], side.packs
         )
-        probe, check = self._once(stage, load).begin_task(operation)
-        chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
+        probe, lookup, check = self._once(stage, load).begin_task(operation)
+        if lookup is None or task.note_step:
+            chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
+        else:
+            chain = fusion.probe(probe, lookup, operation.label, rest)
 
         def end() -> fusion.ItemPairs:
             check()
@@ -338,6 +347,8 @@ def _traced(
     function: fusion.ItemFunction, label: StepLabel, task: StageTask
 ) -> fusion.ItemFunction:
     """Return a step's function. If the attempt traces crashes, it notes its step first."""
+    if issubclass(type(function), plan.PlanFunction):
+        function = function.__call__  # type: ignore[operator]  # Python calls a method faster
     if (note_step := task.note_step) is None:
         return function
 
