@@ -164,7 +164,7 @@ def _expand(
     count: StepCount,
     items: Iterable[Any],
 ) -> Iterator[Any]:
-    """If there is a list for ``frames``, stop at a result that stays in Arrow's form, and add it."""
+    """If ``frames`` is a list, stop at a result that stays in Arrow's form, and add it there."""
     passed = 0
     try:
         for item in items:
@@ -384,6 +384,11 @@ def over_batches(
         yield from rest.end()
 
     return expanded._replace(many=lambda items: chain.from_iterable(map(run, fill(items))), end=end)
+
+
+def all_or_none(rest: ItemChain) -> ItemChain:
+    """Pass on no item of a record for which an earlier step fails, since ``rest`` would hold it."""
+    return rest._replace(many=lambda items: rest.many([*items]))
 
 
 def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:

@@ -261,6 +261,8 @@ class _StageProgram:
                 size = operation.size if has_batches or cannot_fail else 1
                 function = _traced(operation.function, label, task)
                 chain = _choose_batching(operation)(function, size, label, chain)
+                if cannot_fail and not has_batches:
+                    chain = fusion.all_or_none(chain)
             elif isinstance(operation, plan.KeepFrames):
                 chain = chain._replace(frame=chain.one)
             elif isinstance(operation, plan.ProbeBroadcast):

@@ -91,7 +91,7 @@ class ReducePhase:
         self._has_combiner = functions.combine is not None
         self._has_only_ints = False  # in the current partition
 
-        self._function, self._end = begin_task(functions.reduce)
+        self._function, self._end, _ = begin_task(functions.reduce)
         is_plain = note is None and bad_records is None
         text_format = get_text_format(functions.reduce)
         self._writes_lines = is_plain and compiled is not None and text_format == "lines"
