@@ -1,0 +1,85 @@
+"""The steps of a task are one stream: lazy, counted, and with few items between the steps."""
+
+import gc
+import weakref
+from operator import itemgetter
+
+import pytest
+
+from map_reduce.execution.pipeline import fusion
+from map_reduce.execution.step_failures import StepLabel
+
+LABEL = StepLabel(1, "a step")
+
+
+class Image:
+    def __init__(self, size):
+        self.size = size
+
+    def __sizeof__(self):
+        return self.size
+
+
+def test_each_step_counts_what_it_passes_on():
+    chain = fusion.in_batches(lambda batch: batch[:1], 4, LABEL, fusion.AS_MARKS)
+    chain = fusion.expand(lambda number: iter([number] * 2), LABEL, chain)
+    chain = fusion.transform(abs, LABEL, fusion.select(lambda number: number % 2, LABEL, chain))
+    assert len([*chain.many(range(10)), *chain.end()]) == 3
+    assert [count.items_out for count in chain.counts] == [10, 5, 10, 3]
+
+
+def test_no_item_is_taken_before_it_is_needed():
+    items = iter(range(10))
+    chain = fusion.select(lambda number: number > 2, LABEL, fusion.AS_VALUES)
+    assert (next(chain.many(items)), next(items)) == ((None, 3), 4)
+
+
+def test_large_items_of_a_generator_do_not_pile_up():
+    alive = weakref.WeakSet()
+
+    def frames(count):
+        for _ in range(count):
+            alive.add(image := Image(1 << 20))
+            yield {"image": image}
+
+    chain = fusion.transform(lambda frame: len(alive), LABEL, fusion.AS_PAIRS)
+    assert max(fusion.expand(frames, LABEL, chain).one(600)) <= fusion.ITEMS_AT_FIRST + 1
+
+
+def test_the_next_step_sees_what_a_generator_changes_later():
+    def sessions(count):
+        for number in range(count):
+            yield (pages := [])
+            pages.append(number)
+
+    chain = fusion.transform(itemgetter(0), LABEL, fusion.AS_PAIRS)
+    assert [*fusion.expand(sessions, LABEL, chain).one(1000)] == [*range(1000)]
+
+
+def test_a_worker_keeps_no_item_of_a_finished_task(read):
+    def count_old(_):
+        return sum(type(one) is dict and "an old item" in one for one in find_objects())
+
+    def find_objects():
+        gc.unfreeze()
+        return gc.get_objects()
+
+    assert read({"an old item": [number]} for number in range(50)).map(len).count() == 50
+    assert read(range(4)).map(count_old).collect() == [0] * 4
+
+
+@pytest.mark.parametrize("how", ["inner", "left", "semi", "anti"])
+@pytest.mark.parametrize("on", ["a", ["a", "b"]], ids=["one column", "two columns"])
+def test_usual_and_unusual_keys_join_alike(read, how, on):
+    keys = [1, 2, 3, None, 1.0, float("nan")]
+    lefts = [{"a": keys[at % 6], "b": "x", "at": at} for at in range(24_000)]
+    rights = [{"a": key, "b": "x", "n": n} for n, key in enumerate([1, 2, 2, None])]
+    wanted = []
+    for left in lefts:
+        found = [right["n"] for right in rights[:3] if right["a"] == left["a"]]
+        if how in ("semi", "anti"):
+            found = [None] * (bool(found) is (how == "semi"))
+        wanted += [(left["at"], n) for n in found or [None] * (how == "left")]
+    merged = {} if how in ("semi", "anti") else {"merge": True}
+    joined = read(lefts).join(read(rights), on, how, **merged)
+    assert joined.map(lambda row: (row["at"], row.get("n"))).collect() == wanted
