@@ -254,10 +254,8 @@ class _Attempt:
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
         from map_reduce.execution.cache import attempt as cached_attempt
-        from map_reduce.execution.cache import reader as cached_reader
 
         assert isinstance(self._work, MapWork)
-        self._reader = cached_reader.ResumingReader()
         small, self._buffer = self._buffer, None
         files = self._local, self._output, small
         output, path = cached_attempt.CachedAttempt(
@@ -267,10 +265,15 @@ class _Attempt:
         return replace(output, counts=counts), path
 
     def _map_piece(
-        self, work: MapWork, functions: LoadedFunctions, output: Path
+        self, work: MapWork, block: Path | None, functions: LoadedFunctions, output: Path
     ) -> cached_attempt.MappedPiece:
         from map_reduce.execution.cache import attempt as cached_attempt
+        from map_reduce.execution.cache import reader as cached_reader
 
+        assert isinstance(self._work, MapWork)
+        if self._reader is None or work.split is not self._work.split:
+            self._reader = cached_reader.ResumingReader()
+        self._local = self._local._replace(split=block)
         self._work, self._functions, self._output = work, functions, output
         self._counters.clear()
         mapped, _ = self._run_with_skipping()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.messages.splits import BlockText, FileText, FileTexts
+from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split, SplitGroup
 from map_reduce.messages.work import MapWork, ReduceWork, StartAttempt, WholeWork
 from map_reduce.util.running_task import RunningTask
 
@@ -46,12 +47,7 @@ class TaskView(RunningTask):
 
     @cached_property
     def _parts(self) -> dict[str, FileText | BlockText]:
-        split = self._split
-        if isinstance(split, FileText | FileTexts):
-            from map_reduce.readers.split_reader import files_in_split
-
-            return {part.path: part for part in files_in_split(split)}
-        return {split.path: split} if isinstance(split, BlockText) else {}
+        return {part.path: part for part in _list_parts(self._split)}
 
     def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
         """Measure the lines that the task has left to the one from which it took its records."""
@@ -66,3 +62,15 @@ class TaskView(RunningTask):
                 return skipped + len(chunk.data) - len(chunk.data.split(b"\n", lines)[-1])
             skipped, lines = skipped + len(chunk.data), lines - chunk.lines
         return skipped + lines  # each has at least its line end
+
+
+def _list_parts(split: Split | None) -> Iterator[FileText | BlockText]:
+    if isinstance(split, SplitGroup):
+        for member in split.splits:
+            yield from _list_parts(member)
+    elif isinstance(split, FileText | FileTexts):
+        from map_reduce.readers.split_reader import files_in_split
+
+        yield from files_in_split(split)
+    elif isinstance(split, BlockText):
+        yield split

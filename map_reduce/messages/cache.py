@@ -52,6 +52,14 @@ class ContentStamp(msgspec.Struct, frozen=True, array_like=True):
     inode: int = 0
 
 
+class GroupMember(msgspec.Struct, frozen=True, array_like=True):
+    """A split that shares its task with others. The fields are those of :class:`CachedSplit`."""
+
+    key: CacheKey
+    place: str
+    stamps: tuple[ContentStamp, ...]
+
+
 class CachedSplit(msgspec.Struct, frozen=True, array_like=True):
     """A split whose output is stored in the cache.
 
@@ -60,12 +68,14 @@ class CachedSplit(msgspec.Struct, frozen=True, array_like=True):
             that depend on that, such as those with bad records.
         ranges: the entries that exist, in order and without overlaps.
         stamps: its files, which must be unchanged when an entry is stored.
+        members: one for each split of a ``SplitGroup``. ``ranges`` then has the entry of each.
     """
 
     key: CacheKey
     place: str = ""
     ranges: tuple[CachedRange, ...] = ()
     stamps: tuple[ContentStamp, ...] = ()
+    members: tuple[GroupMember, ...] = ()
 
 
 class CachedInput(msgspec.Struct, frozen=True, array_like=True):
@@ -132,12 +142,14 @@ class CachedStage(msgspec.Struct, frozen=True, array_like=True):
 
 class CachePlan(msgspec.Struct, frozen=True, array_like=True):
     """How a job uses the cache. ``summary`` tells people what is reused, and why the rest is
-    not."""
+    not. ``groups_splits``: whether splits can share tasks; a job that an earlier release has begun
+    must keep the tasks that it has."""
 
     inputs: tuple[CachedInput, ...]
     tokens: ObjectTokens = ()
     summary: str = ""
     stages: tuple[CachedStage, ...] = ()
+    groups_splits: bool = False
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):
@@ -148,6 +160,14 @@ class CacheWork(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens = ()
     label: str = ""
     combiner: str = ""  # as in CachedInput
+
+    def locate(self, file_name: str) -> tuple[str, str]:
+        """Return the key and the name for an entry that the attempt has made. In a group, the name
+        of its file begins with the number of its split and a hyphen."""
+        if not self.split.members:
+            return self.split.key, file_name
+        number, _, name = file_name.partition("-")
+        return self.split.members[int(number)].key, name
 
 
 def derive_key(*parts: str | bytes | int) -> str:

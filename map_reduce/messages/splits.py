@@ -262,7 +262,17 @@ class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
     files: tuple[UnreadFile, ...]
 
 
-Split = InlineItems | BlockItems | FileText | FileTexts | BlockText | PartItems | UnreadFiles
+SingleSplit = InlineItems | BlockItems | FileText | FileTexts | BlockText | PartItems | UnreadFiles
+
+
+class SplitGroup(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Neighbouring splits whose output is in the cache, and which share a task. Only masters make
+    it (``jobs/scheduling/split_groups.py``). A node joins their blocks in one file."""
+
+    splits: tuple[SingleSplit, ...]
+
+
+Split = SingleSplit | SplitGroup
 
 
 def get_split_block(split: Split) -> BlockRef | None:
@@ -272,6 +282,8 @@ def get_split_block(split: Split) -> BlockRef | None:
 
 def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
     """The pieces that a node must join for a split; () if it is in one place."""
+    if isinstance(split, SplitGroup):
+        return tuple(filter(None, map(get_split_block, split.splits)))
     return split.pieces if isinstance(split, PartItems) else ()
 
 
@@ -282,6 +294,8 @@ def count_split_records(split: Split) -> int | None:
 
 def is_keyed(split: Split) -> bool:
     """Whether the split's records have keys of their own, as those of a mapping or a job do."""
+    if isinstance(split, SplitGroup):
+        return any(map(is_keyed, split.splits))
     if isinstance(split, PartItems):
         return split.first_index is None
     return isinstance(split, InlineItems | BlockItems) and split.keyed
@@ -289,6 +303,8 @@ def is_keyed(split: Split) -> bool:
 
 def get_split_path(split: Split) -> str:
     """The file that a node must open for the split, or the first of several; "" if none."""
+    if isinstance(split, SplitGroup):
+        return next(filter(None, map(get_split_path, split.splits)), "")
     if isinstance(split, FileTexts):
         return split.prefix + split.files[0].name if split.files else split.prefix
     return split.path if isinstance(split, FileText) else ""
@@ -296,6 +312,8 @@ def get_split_path(split: Split) -> str:
 
 def get_split_bytes(split: Split) -> int:
     """The size of a split's data."""
+    if isinstance(split, SplitGroup):
+        return sum(map(get_split_bytes, split.splits))
     if isinstance(split, FileText):
         return split.end - split.start
     if isinstance(split, FileTexts):

@@ -60,7 +60,8 @@ class CacheUse(NamedTuple):
         return tuple(sorted({token for found in self.feeds for token in found.tokens()}))
 
     def plan(self) -> CachePlan:
-        return CachePlan(tuple(found.cached for found in self.feeds), self.tokens(), self.summary())
+        inputs = tuple(found.cached for found in self.feeds)
+        return CachePlan(inputs, self.tokens(), self.summary(), groups_splits=True)
 
     def count_partitions(self, slots: int) -> int:
         """Return the number of partitions for shuffling these feeds. Entries with another number

@@ -134,6 +134,7 @@ class PipelineCache:
             tokens,
             ". ".join(sentences) or ("" if self._calls else NOTHING_REUSED),
             tuple(stages),
+            groups_splits=True,
         )
 
     def forecast(self, slots: int) -> list[str]:

@@ -9,6 +9,8 @@ crash::
 The scheduler divides tasks without regard to entries. So an entry belongs to the attempt that has
 its first record, even if it reaches beyond that attempt's last one, and the next attempt begins
 after it. All attempts agree on this, because the job's specification lists the entries.
+
+An attempt at a group of splits copies an entry for each. If one is of no use, it maps that split.
 """
 
 from __future__ import annotations
@@ -39,10 +41,10 @@ from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.work_stealing import RecordWindow
-from map_reduce.messages.cache import CachedRange
+from map_reduce.messages.cache import CachedRange, CachedSplit
 from map_reduce.messages.entry_names import ADDED_UP, OutputName
 from map_reduce.messages.local_files import LocalEntry, LocalInput
-from map_reduce.messages.splits import get_split_bytes
+from map_reduce.messages.splits import SplitGroup, get_split_block, get_split_bytes
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, rank_errors
 from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
@@ -69,8 +71,11 @@ class MappedPiece(NamedTuple):
 class PieceMapper(Protocol):
     """Maps some records as an attempt without a cache does."""
 
-    def __call__(self, work: MapWork, functions: LoadedFunctions, output: Path) -> MappedPiece:
-        """Map the records in the tracker's window. Raises what any attempt does."""
+    def __call__(
+        self, work: MapWork, block: Path | None, functions: LoadedFunctions, output: Path
+    ) -> MappedPiece:
+        """Map the records in the tracker's window. ``block`` is the file with the split, if that is
+        a block. Raises what any attempt does."""
 
 
 class CachedAttempt:
@@ -90,6 +95,9 @@ class CachedAttempt:
         assert work.cache is not None
         self._work, self._cache = work, work.cache
         self._entries = local.entries
+        self._block = local.split
+        self._member: range | None = None  # the bytes of that file that a group's split has
+        self._prefix = ""  # of the files of its entries; see CacheWork.locate
         self._output = output
         self._tracker = tracker
         self._functions = functions
@@ -109,11 +117,35 @@ class CachedAttempt:
     def run(self) -> tuple[MapOutput, Path | None]:
         """Return the attempt's outcome, and its file if it has one."""
         with closing(self._joiner):
-            self._add_pieces()
+            if isinstance(self._work.split, SplitGroup):
+                self._add_group(self._work.split)
+            else:
+                self._add_pieces()
             joined = self._joiner.finish()
         counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
         tally, rest = _add_tallies(self._tallies), self._tracker.window.rest
         return MapOutput("", joined.sizes, counts, tally, rest, joined.kept), joined.path
+
+    def _add_group(self, group: SplitGroup) -> None:
+        whole, offset = self._cache.split, 0
+        members = zip(group.splits, whole.members, whole.ranges, self._entries, strict=True)
+        for number, (split, member, cached, entry) in enumerate(members):
+            self._prefix = f"{number}-"
+            self._work = replace(self._work, split=split)
+            own = CachedSplit(member.key, member.place, stamps=member.stamps)
+            self._cache = replace(self._cache, split=own)
+            ref = get_split_block(split)
+            self._member = range(offset, offset + (0 if ref is None else ref.size_bytes))
+            offset = self._member.stop
+            self._restore(cached, entry)
+
+    def _block_of_split(self) -> Path | None:
+        """Return the file with the current split, if that is a block."""
+        if self._block is None or self._member is None:
+            return self._block
+        path = self._output.with_name("member")
+        path.write_bytes(self._block.read_bytes()[self._member.start : self._member.stop])
+        return path
 
     def _add_pieces(self) -> None:
         position = self._work.first
@@ -136,10 +168,11 @@ class CachedAttempt:
         summary = None if entry is None else read_summary(entry)
         if entry is None or summary is None or (self._work.again and name.combiner == ADDED_UP):
             self._count(entries_unusable=int(summary is None))
+            block = self._block_of_split()
             position: int | None = cached.first
             while position is not None and position != cached.last:
                 # No other attempt would map records that are given back here.
-                position = self._map(position, cached.last, patience_s=math.inf)
+                position = self._map(block, position, cached.last, patience_s=math.inf)
             return
         tokens = self._cache.tokens
         adopt_tokens(summary.tokens, tokens)
@@ -159,16 +192,19 @@ class CachedAttempt:
             end = min((end for end in (last, self._last) if end is not None), default=None)
             if end is not None and position >= end:
                 return
-            position = self._map(position, end, self._work.patience_s)
+            position = self._map(self._block, position, end, self._work.patience_s)
 
-    def _map(self, first: int, last: int | None, patience_s: float) -> int | None:
+    def _map(
+        self, block: Path | None, first: int, last: int | None, patience_s: float
+    ) -> int | None:
         """Map and store one piece. Returns the record after it, or None at the split's end."""
         tracker, path = self._tracker, self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
         window.make_piece(PIECE_S, tracker.window.rest, self._counts.bytes_in)
         tracker.window = window
         self._bad_file.begin_piece()
-        piece = self._map_piece(replace(self._work, first=first, last=last), self._functions, path)
+        work = replace(self._work, first=first, last=last)
+        piece = self._map_piece(work, block, self._functions, path)
         tracker.on_restart = return_none  # it would hide the lines that later pieces print
         if window.rest is not None:
             self._last = window.rest.first
@@ -213,7 +249,7 @@ class CachedAttempt:
         sizes = counts.bytes_out, partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
         append_summary(path, OutputSummary(*sizes, tally, self._cache.tokens, bad_bytes))
-        self._tracker.on_entry(str(name), path)
+        self._tracker.on_entry(f"{self._prefix}{name}", path)
 
     def _count(self, **more: int) -> None:
         counts = self._counts

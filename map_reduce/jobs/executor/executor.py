@@ -364,7 +364,8 @@ class Executor:
         from map_reduce.cache import store as cache_store
 
         owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
-        return partial(store.put, work.cache.split.key, owner=owner)
+        locate = work.cache.locate
+        return lambda file_name, path: store.put(*locate(file_name), path, owner)
 
     def _finish(
         self,

@@ -101,6 +101,15 @@ class StageSequence:
 
     def begin(self) -> tuple[JobSpec, StageTasks]:
         """Describe the current stage as a job."""
+        spec, tasks = self._describe()
+        # Bad records are named by their numbers in a split, which would be ambiguous in a group.
+        if spec.cache is None or not spec.cache.groups_splits or spec.rules.skips or tasks.calls:
+            return spec, tasks
+        from map_reduce.jobs.scheduling import split_groups
+
+        return split_groups.group_cached_splits(spec, tasks)
+
+    def _describe(self) -> tuple[JobSpec, StageTasks]:
         spec, plan = self._spec, self._spec.plan
         if plan is None:
             return spec, NO_STAGE._replace(earlier=self._earlier_tally)

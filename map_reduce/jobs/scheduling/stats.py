@@ -16,6 +16,7 @@ from map_reduce.messages import (
     Spread,
     get_split_block,
     get_split_bytes,
+    get_split_pieces,
     names,
 )
 
@@ -31,6 +32,8 @@ class InputFigures(NamedTuple):
     @classmethod
     def of(cls, spec: JobSpec) -> InputFigures:
         refs = [ref for split in spec.splits if (ref := get_split_block(split)) is not None]
+        pieces = (piece for split in spec.splits for piece in get_split_pieces(split))
+        refs += [piece for piece in pieces if isinstance(piece, BlockRef)]
         refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]  # not of other jobs
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
