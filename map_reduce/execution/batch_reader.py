@@ -25,6 +25,7 @@ from map_reduce.messages.splits import (
     InlineItems,
     PartItems,
     Split,
+    SplitGroup,
     UnreadFiles,
 )
 from map_reduce.readers.columns.cells import WantedCells
@@ -57,6 +58,7 @@ def read_batches(
         return _report_unread_files(split, keep_bad)
     if isinstance(split, PartItems):
         return _read_result_parts(split, block)
+    assert not isinstance(split, SplitGroup), "a cached attempt reads its splits one by one"
     data = split.data if isinstance(split, InlineItems) else require_block(block).read_bytes()
     return _read_items(split, data, keep_bad)
 

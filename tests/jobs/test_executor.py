@@ -761,3 +761,19 @@ def test_checks_are_bounded_in_number_and_length(attempts, pool):
     assert attempts.check(CheckFunctions("more", functions)) == Done()
     assert attempts.verdict("c0") == CheckVerdict(False, None)
     assert isinstance(attempts.verdict("c7"), No)
+
+
+def test_an_output_that_is_stored_just_after_its_job_was_deleted_does_not_stay(
+    attempts, pool, store, monkeypatch
+):
+    adopt = store.adopt_bytes
+
+    def adopt_late(ref, data):
+        attempts.end_job("job", blocks=True)
+        adopt(ref, data)
+
+    monkeypatch.setattr(store, "adopt_bytes", adopt_late)
+    attempts.start(order())
+    assert pool.arrived.acquire(timeout=WAIT_S)
+    end(pool, order(), MapOutput("", (1,), Counts()), b"x")
+    assert store.usage() == (0, 0)

@@ -1,0 +1,24 @@
+"""A block that is being written while its job is deleted does not stay."""
+
+from types import SimpleNamespace
+
+from map_reduce.blocks.deletions import DeletedJobs
+from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.messages import BlockRef, EndedJob, PutPiece
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.server.handlers import block_handlers
+from map_reduce.transport.peers import perform
+
+
+def test_a_block_that_was_admitted_before_the_deletion_is_deleted_too():
+    store, deletions = MemoryBlockStore(), DeletedJobs(lambda: 0.0)
+    repair = SimpleNamespace(refuses=lambda ref: None, handle=None, deletions=deletions)
+
+    def write_late(effect):
+        deletions.note(EndedJob("deleted", blocks=True))
+        return effect.call()
+
+    handlers = block_handlers(store, repair, lambda steps: perform(steps, write_late), submit=print)
+    for job_id in ("deleted", "running"):
+        handlers[PutPiece](PutPiece(BlockRef(f"{job_id}/result/0", 1, digest_of(b"x")), 0, b"x"))
+    assert [ref.name for ref in store.refs()] == ["running/result/0"]
