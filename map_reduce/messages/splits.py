@@ -112,6 +112,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     part: str = ""  # the key of a JSON array; the name of a sheet, or "/" and its position
     members: str = ""  # a pattern for the files to read in archives
     cells: CellRules | None = None  # of CSV; None if its rows have all cells, as text
+    unread: tuple[str, ...] = ()  # of tables and CSV: columns that no step of a pipeline can see
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):

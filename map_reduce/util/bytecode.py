@@ -397,3 +397,203 @@ def _iter_imported_by_call(steps: Sequence[dis.Instruction]) -> Iterator[str | N
             is_literal = name.opname == "LOAD_CONST" and type(name.argval) is str
             is_alone = bool(after) and "CALL" in after[0].opname
             yield name.argval if is_literal and is_alone else None
+
+
+KeyPath = tuple[str | int | None, ...]
+"""The way to a part of a value: positions, and then at most one name. ``()`` is the whole value.
+If it ends with None, nothing in that part is used, only that it is there."""
+
+
+class PartUse(NamedTuple):
+    """Code uses the part of a value at ``path``.
+
+    Attributes:
+        callee: if the part is only passed to a function, the global or free variable that has it.
+        argument: the position of the part among the arguments of that call.
+    """
+
+    path: KeyPath
+    callee: str = ""
+    is_global: bool = False
+    argument: int = 0
+
+
+class _Operation(NamedTuple):
+    """An instruction, or half of a joined one, under the same name in all versions of Python.
+
+    Attributes:
+        operands: if it only replaces some values on the stack by one, their number; else None.
+    """
+
+    name: str
+    value: Any
+    operands: int | None
+    is_jump_target: bool
+
+
+_PLAIN_NAMES = {
+    **dict.fromkeys(_CONSTANT_LOADS, "LOAD_CONST"),
+    **dict.fromkeys(("LOAD_FAST_BORROW", "LOAD_FAST_CHECK"), "LOAD_FAST"),
+    **dict.fromkeys(("CALL_FUNCTION", "CALL_METHOD"), "CALL"),
+    "LOAD_METHOD": "LOAD_ATTR",
+}
+_OPERANDS = {
+    **dict.fromkeys(("LOAD_CONST", "LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL"), 0),
+    **dict.fromkeys(("BUILD_LIST", "BUILD_MAP"), 0),
+    "LOAD_ATTR": 1,
+    "BINARY_SUBSCR": 2,
+}
+_WITHOUT_READING = ("STORE_FAST", "STORE_DEREF", "DELETE_FAST", "MAKE_CELL", "LOAD_CLOSURE")
+_POSITIONS_MAX = 8
+
+
+def find_part_uses(code: types.CodeType, variable: str, path: KeyPath = ()) -> set[PartUse]:
+    """Return all that a function, and the code in it, can do with the value of a variable.
+
+    Every instruction that reads the variable counts, wherever it is, so it does not matter whether
+    the variable gets another value. What is not known to take only a part takes the whole. Access
+    through the frame, as by ``locals()``, is not seen.
+
+    Args:
+        path: the way to the variable's value, with which all results begin.
+    """
+    uses: set[PartUse] = set()
+    seen: set[tuple[str, KeyPath]] = set()
+    aliases = [(variable, path)]
+    operations = _list_operations(code)
+    while aliases:
+        if (alias := aliases.pop()) in seen:
+            continue
+        seen.add(alias)
+        name, path = alias
+        is_cell = name in code.co_cellvars or name in code.co_freevars
+        for at, operation in enumerate(operations):
+            if operation.value != name or operation.name in (*_WITHOUT_READING, "LOAD_CONST"):
+                continue
+            if operation.name == ("LOAD_DEREF" if is_cell else "LOAD_FAST"):
+                uses.add(_follow_value(code, operations, at, path, aliases))
+            elif operation.name not in ("LOAD_FAST", "LOAD_ATTR"):  # the first makes a closure
+                uses.add(PartUse(path))
+        for inner in code.co_consts if is_cell else ():
+            if isinstance(inner, types.CodeType) and name in inner.co_freevars:
+                uses |= find_part_uses(inner, name, path)
+    return {
+        PartUse(use.path) if use.callee in code.co_cellvars and not use.is_global else use
+        for use in uses
+    }
+
+
+@functools.lru_cache(maxsize=256)
+def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
+    steps = [step for step in _decode(code) if step.opname not in (*_FILLERS, "PRECALL")]
+    offsets = [step.offset for step in steps]
+    targets = {bisect.bisect_left(offsets, step.argval) for step in steps if step.opcode in _JUMPS}
+    operations = []
+    for at, step in enumerate(steps):
+        parts = [(step.opname, step.argval)]
+        if step.opname in _JOINED:
+            parts = [*zip(_JOINED[step.opname], step.argval, strict=True)]
+        elif (step.opname, step.argrepr) == ("BINARY_OP", "[]"):
+            parts = [("BINARY_SUBSCR", None)]
+        elif step.opname == "LOAD_COMMON_CONSTANT":  # some versions report only its number
+            parts = [(step.opname, None if step.argrepr == "None" else ...)]
+        elif type(step.argval) is tuple and step.opcode in dis.haslocal:
+            parts = [(step.opname, name) for name in step.argval]
+        for number, (name, value) in enumerate(parts):
+            name = _PLAIN_NAMES.get(name, name)
+            operands = _OPERANDS.get(name)
+            is_checked = operands is not None and len(parts) == 1
+            if is_checked and dis.stack_effect(step.opcode, step.arg) != 1 - (operands or 0):
+                operands = None  # it prepares a call
+            elif name.startswith("BUILD_") and value:
+                operands = None
+            operations.append(_Operation(name, value, operands, at in targets and not number))
+    return [*operations, *[_Operation("", None, None, True)] * 2]
+
+
+def _follow_value(
+    code: types.CodeType,
+    operations: Sequence[_Operation],
+    start: int,
+    path: KeyPath,
+    aliases: list[tuple[str, KeyPath]],
+) -> PartUse:
+    """Return the use of the value that an operation loads. Add variables that get a part of it."""
+    at = start + 1
+    while (operations[at].name, operations[at + 1].name) == ("LOAD_CONST", "BINARY_SUBSCR"):
+        if type(key := operations[at].value) not in (str, int):
+            return PartUse(path)
+        path, at = (*path, key), at + 2
+        if type(key) is str:
+            return PartUse(path)
+    if len(path) > _POSITIONS_MAX:
+        return PartUse(path)
+    first, second = operations[at : at + 2]
+    if first.name in ("STORE_FAST", "STORE_DEREF", "UNPACK_SEQUENCE"):
+        is_unpacked = first.name == "UNPACK_SEQUENCE"
+        stores = operations[at + 1 : at + 1 + first.value] if is_unpacked else [first]
+        if not (stores and all(_stores_own_variable(code, store) for store in stores)):
+            return PartUse(path)
+        paths = [(*path, number) for number in range(len(stores))] if is_unpacked else [path]
+        aliases += zip((store.value for store in stores), paths, strict=True)
+        return PartUse((*paths[0], None))
+    if first.name.endswith(("IF_NONE", "IF_NOT_NONE")) or (
+        (first.name, first.value, second.name) == ("LOAD_CONST", None, "IS_OP")
+    ):
+        return PartUse((*path, None))
+    if first.name == "CONTAINS_OP" and not operations[start].is_jump_target:
+        if _is_text(name := operations[start - 1]):
+            return PartUse((*path, name.value))
+    elif (first.name, first.value) == ("LOAD_ATTR", "get") and first.operands is None:
+        if _is_text(second) and _find_argument(operations, at + 2) == 0:
+            return PartUse((*path, second.value))
+    elif (argument := _find_argument(operations, at)) >= 0:
+        callee = _find_callee(operations, start, argument)
+        if callee.name in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            return PartUse(path, callee.value, callee.name == "LOAD_GLOBAL", argument)
+    return PartUse(path)
+
+
+def _is_text(operation: _Operation) -> bool:
+    return operation.name == "LOAD_CONST" and type(operation.value) is str
+
+
+def _stores_own_variable(code: types.CodeType, store: _Operation) -> bool:
+    if store.value in code.co_freevars:
+        return False
+    return store.name == ("STORE_DEREF" if store.value in code.co_cellvars else "STORE_FAST")
+
+
+def _find_argument(operations: Sequence[_Operation], at: int) -> int:
+    """Return which argument of a call the top of the stack is; less than 0 if that is unknown."""
+    above = 0
+    while (operands := operations[at].operands) is not None and operands <= above:
+        above, at = above + 1 - operands, at + 1
+    return int(operations[at].value) - 1 - above if operations[at].name == "CALL" else -1
+
+
+def _find_callee(operations: Sequence[_Operation], at: int, arguments: int) -> _Operation:
+    """Return the operation that gives the function of a call, if this many plain arguments come
+    before ``at``. Otherwise return one without a name."""
+    while not operations[at].is_jump_target:
+        at -= 1
+        operation = operations[at]
+        if arguments and operation.operands is not None:
+            arguments += operation.operands - 1
+        elif arguments:
+            break
+        elif operation.name != "PUSH_NULL":
+            return operation
+    return operations[-1]
+
+
+def find_rebound_names(code: types.CodeType) -> set[str]:
+    """Return the globals, free variables and attributes to which this code assigns, or code that is
+    defined in it."""
+    return {
+        step.argval
+        for part in inner_code(code)
+        for step in _decode(part)
+        if step.opname in ("STORE_GLOBAL", "STORE_ATTR")
+        or (step.opname == "STORE_DEREF" and step.argval in code.co_freevars)
+    }

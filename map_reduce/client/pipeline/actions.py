@@ -342,7 +342,9 @@ class Actions(Generic[T_co]):
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
         last = self._with_earlier_runs(self._step, runs=runs)
-        last = self._with_places(last, shows_order=not isinstance(output, plan.CountItems))
+        shows_items = not isinstance(output, plan.CountItems)
+        last = self._with_fewer_columns(last, step, shows_items=shows_items)
+        last = self._with_places(last, shows_order=shows_items)
         planned = plan_pipeline(last, step, output, *operations, is_cached=is_cached)
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
 
@@ -361,6 +363,17 @@ class Actions(Generic[T_co]):
 
     def _start_to_keep(self) -> PipelineHandle[T_co]:
         return self._runner.start_to_keep(self._plan("persist()", plan.StoreItems()), self._options)
+
+    def _with_fewer_columns(
+        self, last: steps.Step, action: steps.Step, *, shows_items: bool
+    ) -> steps.Step:
+        """Return the step without the columns of its tables that nothing can see."""
+        reads = (one for one in steps.in_running_order(last) if isinstance(one, steps.ReadStep))
+        if not any(getattr(source, "is_table", False) for one in reads for source in one.sources):
+            return last
+        from map_reduce.client.pipeline import pruning
+
+        return pruning.prune_columns(last, action, self._options, shows_items=shows_items)
 
     def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
         """Return a step with the same items, whose random choices are the same on any cluster."""
@@ -397,6 +410,7 @@ class Actions(Generic[T_co]):
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         with one_run():
             last = self._with_earlier_runs(as_rows(last, key, self._runner.open_source))
+            last = self._with_fewer_columns(last, action, shows_items=True)
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
             handle = self._start(planned)

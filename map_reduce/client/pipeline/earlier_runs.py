@@ -106,7 +106,7 @@ def with_earlier_runs(
     for step in reversed(ordered):
         if step not in needed:
             continue
-        if _runs_earlier(step, takers) and (items := get_items(step)) is not None:
+        if runs_earlier(step, takers) and (items := get_items(step)) is not None:
             found[step] = StepItems(step, items)
         else:
             needed.update(step.inputs)
@@ -125,7 +125,8 @@ def with_earlier_runs(
     return new[last]
 
 
-def _runs_earlier(step: steps.Step, takers: Counter[steps.Step]) -> bool:
+def runs_earlier(step: steps.Step, takers: Counter[steps.Step]) -> bool:
+    """Whether the steps before this one are a job of their own."""
     if not isinstance(step, steps.LimitStep):
         return isinstance(step, steps.PersistStep)
     if not step.count:

@@ -86,6 +86,8 @@ def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
     yield f"read {name}{condition}{''.join(f' and {number} is not' for number in read.too_large)}"
     if isinstance(source := None if read.stage else planned.sources[read.source], PipelineSource):
         yield from (f"  inferred: {types}" for types in source.inferred_types())
+        if source.columns_note:
+            yield f"  {source.columns_note}"
     later = planned.plan.stages[read.stage - 1].later if read.stage else None
     if shown := _list_shown(feed.operations[len(later.operations) if later else 0 :]):
         yield f"  {_describe_operations(shown)}"

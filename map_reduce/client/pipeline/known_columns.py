@@ -1,6 +1,7 @@
 """Says which columns the rows of a step have, as far as the steps and their files show it.
 
-A join with ``merge=True`` needs them for a side that turns out to have no rows.
+A join with ``merge=True`` needs them for a side that turns out to have no rows, and ``pruning.py``
+leaves some of them out.
 """
 
 from __future__ import annotations
@@ -39,9 +40,15 @@ _KEEPING_STEPS = (
 )
 
 
-def find_columns(last: steps.Step) -> ColumnNames:
-    """Return the columns of a step's rows; () if they are unknown. It can read headers of files."""
-    found: dict[steps.Step, ColumnNames] = {}
+def find_columns(
+    last: steps.Step, known: dict[steps.Step, ColumnNames] | None = None
+) -> ColumnNames:
+    """Return the columns of a step's rows; () if they are unknown. It can read headers of files.
+
+    Args:
+        known: the columns of some steps. It gets those that are found.
+    """
+    found = {} if known is None else known
 
     def of_step(step: steps.Step, depth: int) -> ColumnNames:
         if step not in found:

@@ -19,7 +19,7 @@ from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
 from map_reduce.errors import InputError, shortened
-from map_reduce.files import Csv, Files
+from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
 from map_reduce.util.redaction import redact_links
 
@@ -44,7 +44,12 @@ class PipelineSource:
 
     Args:
         store: stores data in the cluster; if its second argument is true, for a job with a cache.
+
+    Attributes:
+        columns_note: says which columns a run reads (``pruning.py``).
     """
+
+    columns_note = ""
 
     def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
         self._is_read_once = isinstance(data, ReadOnce)
@@ -77,6 +82,14 @@ class PipelineSource:
         if isinstance(data, Csv) and data.types == "infer":
             return list_inferred_types([with_types(None, describe_input(data, True))])
         return list_inferred_types([data.as_source()]) if isinstance(data, Dataset) else ()
+
+    @property
+    def is_table(self) -> bool:
+        """Whether its items are rows of Parquet or CSV, as far as that is known without reading."""
+        data = self._data
+        if isinstance(data, str | os.PathLike):
+            return os.fsdecode(data).endswith(".parquet")
+        return isinstance(data, Parquet) and not data.batches
 
     def column_names(self) -> tuple[Any, ...]:
         """Return the names in its header or schema; () if they are unknown."""

@@ -97,9 +97,11 @@ class TableFile:
         names: the names of its columns.
         wanted_names: the user's spelling for each of the chosen columns, if one differs.
         metadata: that of a Parquet file's schema.
+        schema: the fields that it stores.
     """
 
     names: list[str]
+    schema: Any
     wanted_names: Mapping[str, str] = MappingProxyType({})
     metadata: Mapping[bytes, bytes] | None = None
     _index: tuple[str, range] | None = None
@@ -118,6 +120,10 @@ class TableFile:
 
     def select(self, columns: tuple[str, ...]) -> None:
         """Let :meth:`read` leave out the other columns, if that saves time."""
+
+    def find_bounds(self, column: str) -> list[int] | None:
+        """Return the least and the greatest stored number of each group; None if unknown."""
+        return None
 
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
         """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
@@ -222,7 +228,7 @@ class _ParquetTable(TableFile):
 
             doubtful = overflowing_columns(self._file, self._coarse)
             self._int96 = [name for name in doubtful if not columns or name in columns]
-        schema = self._file.schema_arrow
+        self.schema = schema = self._file.schema_arrow
         self.metadata = schema.metadata
         self.add_range_index(schema, columns)
 
@@ -232,6 +238,15 @@ class _ParquetTable(TableFile):
     def select(self, columns: tuple[str, ...]) -> None:
         self._columns = list(columns)
         self._int96 = [name for name in self._int96 if name in columns]
+
+    def find_bounds(self, column: str) -> list[int] | None:
+        found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
+        if len(found) != 1 or self._file.schema.column(found[0]).physical_type == "INT96":
+            return None
+        statistics = [group.column(found[0]).statistics for group in self._groups]
+        if not all(one is not None and one.has_min_max for one in statistics):
+            return None
+        return [bound for one in statistics for bound in (one.min_raw, one.max_raw)]
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1
@@ -250,7 +265,7 @@ class _ArrowTable(TableFile):
     def __init__(self, source: _PyarrowSource, file_size: int, columns: tuple[str, ...]) -> None:
         pa = import_pyarrow()
         whole = pa.ipc.open_file(source)
-        self.names = whole.schema.names
+        self.schema, self.names = whole.schema, whole.schema.names
         self._order = [name for name in columns if name in self.names] if columns else None
         wanted = sorted(self.names.index(name) for name in self._order or ())
         self._first = pa.ipc.open_file(source, options=pa.ipc.IpcReadOptions(included_fields=[0]))

@@ -72,6 +72,11 @@ class TableRows(RecordKind):
         if is_narrow:
             columns = needed
             table.select(columns)
+        checked: set[str] = set()
+        if self.rows.unread and not (is_narrow or self.batches):
+            from map_reduce.readers.tables import unread_columns
+
+            checked = unread_columns.leave_out(table, columns, self.rows.unread)
         from map_reduce.readers.tables.arrow_values import (
             simplify,  # needs pyarrow, which is there now
         )
@@ -88,6 +93,8 @@ class TableRows(RecordKind):
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
             for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):
+                if checked:
+                    batch = unread_columns.drop_checked(batch, checked)
                 for name, value in partition_values.items():
                     column = import_pyarrow().repeat(value, batch.num_rows)
                     batch = batch.append_column(name, column)

@@ -42,7 +42,7 @@ def format_for_keys(format: TextFormat) -> tuple[object, ...]:
     Without rules for cells, that is what the releases before them have encoded. The numbers of
     converters mean nothing in another run: :func:`with_converters` adds their code instead.
     """
-    *rows, cells = astuple(format.rows)
+    *rows, cells, _ = astuple(format.rows)  # with a cache, no columns are unread
     if cells is not None:
         rows.append(replace(cells, types=tuple(replace(one, function=0) for one in cells.types)))
     return (*astuple(format)[:-1], rows)

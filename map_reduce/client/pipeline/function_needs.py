@@ -1,0 +1,141 @@
+"""Says which parts of its item a function of the user can see. Without a proof, that is all.
+
+The proof is in the function's bytecode: each use of the item takes a part by a constant, as in
+``row["a"]``, ``row.get("a")``, ``"a" in row`` or ``pair[0]["a"]``. If the item is passed to a plain
+function in a global or a cell, the proof goes on there, unless some code can rebind that variable.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from map_reduce.util import bytecode
+from map_reduce.util.bytecode import KeyPath
+
+OBJECTS_MAX = 50_000
+"""So many objects are searched for functions that rebind a variable."""
+
+_FRAME_READERS = (locals, vars, eval, exec, sys._getframe)
+_FRAME_WORDS = frozenset(
+    (
+        *(reader.__name__ for reader in _FRAME_READERS),
+        *("breakpoint", "set_trace", "currentframe", "inspect", "f_locals", "capture_locals"),
+    )
+)
+"""Code with one of these names may reach the item without naming its variable."""
+
+_REBINDING_WORDS = frozenset(("globals", "exec", "setattr", "__globals__", "cell_contents"))
+
+
+class FunctionNeeds:
+    """The proofs for one pipeline.
+
+    Args:
+        sent: all that the pipeline sends to the workers.
+    """
+
+    def __init__(self, sent: Iterable[object]) -> None:
+        self._sent = [*sent]
+        self._codes: dict[int, list[CodeType] | None] = {}  # by the identity of a module's globals
+
+    def find(self, function: Any) -> set[KeyPath]:
+        """Return the parts of its argument that a function can see."""
+        if type(function) is itemgetter:
+            keys: Any = function.__reduce__()[1]
+            return {(key,) if type(key) in (str, int) else () for key in keys}
+        paths: set[KeyPath] = set()
+        seen: set[tuple[FunctionType, int, KeyPath]] = set()
+        calls: list[tuple[Any, int, KeyPath]] = [(function, 0, ())]
+        while calls:
+            function, argument, path = call = calls.pop()
+            if not _is_readable(function, argument):
+                paths.add(path)
+            elif call not in seen:
+                seen.add(call)
+                code = function.__code__
+                for use in bytecode.find_part_uses(code, code.co_varnames[argument], path):
+                    calls.append((self._find_callee(function, use), use.argument, use.path))
+        return paths
+
+    def _find_callee(self, function: FunctionType, use: bytecode.PartUse) -> Any:
+        """Return the function that gets a part; None if there is none, or it can change."""
+        if not use.callee:
+            return None
+        callee = (function.__globals__ if use.is_global else _read_cells(function)).get(use.callee)
+        if type(callee) is not FunctionType:
+            return None
+        namespace = function.__globals__
+        if id(namespace) not in self._codes:
+            self._codes[id(namespace)] = _list_codes(self._sent, namespace)
+        codes = self._codes[id(namespace)]
+        return None if codes is None or any(_rebinds(one, use.callee) for one in codes) else callee
+
+
+def _is_readable(function: Any, argument: int) -> bool:
+    """Whether a function's bytecode shows all that it does with an argument."""
+    if type(function) is not FunctionType or argument >= function.__code__.co_argcount:
+        return False
+    names = _list_names(function.__code__)
+    values = (
+        *map(function.__globals__.get, names),
+        *_read_cells(function).values(),
+        *(function.__defaults__ or ()),
+        *(function.__kwdefaults__ or {}).values(),
+    )
+    return _FRAME_WORDS.isdisjoint(names) and {*map(id, values)}.isdisjoint(map(id, _FRAME_READERS))
+
+
+def _list_names(code: CodeType) -> set[str]:
+    return {name for part in bytecode.inner_code(code) for name in part.co_names}
+
+
+def _read_cells(function: FunctionType) -> dict[str, Any]:
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: value for name, cell in cells for value in gc.get_referents(cell)}  # if not empty
+
+
+def _rebinds(code: CodeType, name: str) -> bool:
+    names = _list_names(code)
+    if (name in names or name in code.co_freevars) and name in bytecode.find_rebound_names(code):
+        return True
+    return not _REBINDING_WORDS.isdisjoint(names) and name in _list_texts(code)
+
+
+def _list_texts(code: CodeType) -> Iterator[str]:
+    constants = (value for part in bytecode.inner_code(code) for value in part.co_consts)
+    return (word for text in constants if type(text) is str for word in text.split())
+
+
+def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType] | None:
+    """Return the code of all functions that the workers can reach from what is sent, and from the
+    functions of a module; None if there is too much to search."""
+    module = namespace.get("__name__")
+    own = (value for value in namespace.values() if type(value) is FunctionType)
+    unseen = [*sent, *(function for function in own if function.__globals__ is namespace)]
+    seen: dict[int, object] = {}
+    codes = []
+    while unseen:
+        value = unseen.pop()
+        kind = type(value)
+        if id(value) in seen or issubclass(kind, ModuleType) or not gc.is_tracked(value):
+            continue
+        seen[id(value)] = value
+        if len(seen) > OBJECTS_MAX:
+            return None
+        if type(value) is FunctionType:
+            unseen += _list_used(value, namespace)
+            codes.append(value.__code__)
+        elif not issubclass(kind, type) or getattr(value, "__module__", None) == module:
+            unseen += filter(gc.is_tracked, gc.get_referents(value))
+    return codes
+
+
+def _list_used(function: FunctionType, namespace: dict[str, Any]) -> list[object]:
+    used = [function.__closure__, function.__defaults__, function.__kwdefaults__, vars(function)]
+    names = _list_names(function.__code__) if function.__globals__ is namespace else ()
+    return [*used, *map(namespace.get, names)]

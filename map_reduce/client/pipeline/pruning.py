@@ -1,0 +1,300 @@
+"""Rewrites the steps of a pipeline, so that columns which no step can see are not read or stored.
+
+The *need* of a step is the parts of its items that later steps can see, as paths: ``("a",)`` is a
+column, ``(0, "a")`` is that of the left row of a pair, and ``()`` is the whole item. Needs flow
+from the action back to the sources. A step that is not known here needs whole items.
+
+A name can mean other columns: one in another spelling, the one that has ``user`` of ``user.id``,
+or ``a`` for ``a_right``. And whether a merge renames a column depends on the other side. So columns
+are kept or left out by their *stems*, which all these names share.
+
+A source gets the names to leave out, not those to read. So a column that only some files have is
+read. If a step names a column that its rows lack, it gets all, and its error can list them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+from functools import lru_cache
+from typing import Any, cast
+
+from msgspec.structs import asdict, replace
+
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.function_needs import FunctionNeeds
+from map_reduce.client.pipeline.known_columns import find_columns
+from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.client.pipeline.steps import Step
+from map_reduce.errors import shortened
+from map_reduce.execution.pipeline import plan, rows
+from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows
+from map_reduce.execution.pipeline.narrow_rows import DropColumns
+from map_reduce.job import Options
+from map_reduce.util.bytecode import KeyPath
+from map_reduce.util.column_names import find_name, fold_name
+
+LISTED_CHARACTERS_MAX = 300
+
+Need = dict[KeyPath, str]
+"""The parts of items that can be seen, each with a step that sees it."""
+
+_KEEPING_STEPS = (steps.SampleStep, steps.ConcatStep, steps.RebalanceStep, steps.LimitStep)
+_STORING_STEPS = (steps.JoinStep, steps.SortStep, steps.DistinctStep)
+
+
+class PrunedSource(PipelineSource):
+    """A table without some of its columns, for one run. All state is that of the whole table."""
+
+    def __init__(self, whole: PipelineSource, unread: tuple[str, ...], note: str) -> None:
+        self._whole = whole
+        self.unread = unread
+        self.columns_note = note
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._whole, name)
+
+    def describe(self, *arguments: Any, **named: Any) -> AnyInput:
+        return self._prune(self._whole.describe(*arguments, **named))
+
+    def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
+        return self._prune(self._whole.describe_beginning(skip_unreadable))
+
+    def _prune(self, data: AnyInput) -> AnyInput:
+        is_pruned = self.unread and isinstance(data, FileInput)
+        return cast(FileInput, data).with_rows(unread=self.unread) if is_pruned else data
+
+
+def prune_columns(last: Step, action: Step, options: Options, *, shows_items: bool) -> Step:
+    """Return a step with the same items as ``last``, as far as the action can see them.
+
+    Args:
+        shows_items: whether the action's result depends on more than the number of the items.
+    """
+    ordered = steps.in_running_order(last)
+    pruner = _Pruner(ordered)
+    if options.cache or options.skip is not None:
+        reason = "the cache" if options.cache else "the file of bad records"
+        pruner.needs.update({step: {(): reason} for step in ordered})
+    else:
+        pruner.find_needs({(): action.name} if shows_items else {})
+    has_places = options.seed is not None or steps.SampleStep in map(type, ordered)
+    return pruner.rewrite(narrows=not has_places)  # further steps would change the random numbers
+
+
+class _Pruner:
+    def __init__(self, ordered: list[Step]) -> None:
+        self.needs: defaultdict[Step, Need] = defaultdict(dict)
+        self._steps = ordered
+        self._takers = Counter(earlier for step in ordered for earlier in step.inputs)
+        self._input_needs: dict[Step, list[Need]] = {}
+        self._reads = [step for step in ordered if isinstance(step, steps.ReadStep)]
+        self._columns: dict[Step, ColumnNames] = {
+            read: () for read in self._reads if not all(map(_is_table, read.sources))
+        }
+        fields = (asdict(step) for step in ordered)
+        sent = ("operation", "key", "keys", "reduce", "combine")
+        self._functions = FunctionNeeds(own.get(name) for own in fields for name in sent)
+
+    def find_needs(self, of_action: Need) -> None:
+        self.needs[self._steps[-1]] = of_action
+        for step in reversed(self._steps):
+            passed = self._pass_need(step, self.needs[step])
+            self._input_needs[step] = [
+                {**self._find_own_need(step, side), **need} for side, need in enumerate(passed)
+            ]
+            for earlier, need in zip(step.inputs, self._input_needs[step], strict=True):
+                self.needs[earlier].update(need)
+
+    def _pass_need(self, step: Step, need: Need) -> list[Need]:
+        """Return what later steps can see of each input of a step."""
+        if isinstance(step, steps.JoinStep):
+            if step.how in ("semi", "anti"):
+                return [need, {}]
+            return [dict(_of_side(need, side)) for side in (0, 1)]
+        operation = getattr(step, "operation", None)
+        if isinstance(getattr(operation, "function", None), MergeRows | rows.AssignColumns):
+            return [{path if _is_column(path) else (): by for path, by in need.items()}]
+        keeps_items = (
+            isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
+            or isinstance(operation, plan.FilterItems)
+            or getattr(operation, "method", "") == "filter"
+        )
+        return [need if keeps_items else {} for _ in step.inputs]
+
+    def _find_own_need(self, step: Step, side: int) -> Need:
+        """Return what a step itself can see of one of its inputs."""
+        by = f"{step.name} at {step.place}"
+        paths = {path for key in self._list_keys(step, side) for path in self._find_paths(key)}
+        if () in paths:
+            return {(): by}
+        function = getattr(getattr(step, "operation", None), "function", None)
+        assigned = function.names if isinstance(function, rows.AssignColumns) else ()
+        need = dict.fromkeys(paths, by)
+        for path in paths:
+            if isinstance(name := path[-1], str) and name not in assigned:
+                need |= self._need_for_error(step.inputs[side], path[:-1], name, by)
+        return need
+
+    def _list_keys(self, step: Step, side: int) -> Iterable[Any]:
+        """Return the keys and functions that a step applies to the items of an input."""
+        if isinstance(step, steps.JoinStep):
+            return [step.keys[side]]
+        if isinstance(step, steps.CountStep | steps.SortStep | steps.DistinctStep):
+            return [step.key]
+        if isinstance(step, _KEEPING_STEPS):
+            return [None] if self._runs_earlier(step) else []
+        operation: Any = getattr(step, "operation", None)
+        is_call = type(operation) is plan.CallItems and not operation.batch_size
+        takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
+        return [operation.function if is_call or takes_items else None]
+
+    def _runs_earlier(self, step: Step) -> bool:
+        """Whether a step is here only for ``explain``, and gets whole items in a job of its own."""
+        if not isinstance(step, steps.LimitStep):
+            return step.name == "persist()"
+        from map_reduce.client.pipeline.earlier_runs import runs_earlier
+
+        return runs_earlier(step, self._takers)
+
+    def _find_paths(self, key: Any) -> Iterator[KeyPath]:
+        if isinstance(key, str | int):
+            yield (key,)
+        elif isinstance(key, tuple):
+            yield from (path for part in key for path in self._find_paths(part))
+        elif isinstance(key, rows.NewColumns):
+            yield from self._find_paths(key.sources)
+        elif isinstance(key, rows.KeyAndValues):
+            yield from self._find_paths((key.key, key.sources))
+        elif isinstance(key, rows.DirectedKey):
+            yield from self._find_paths(key.key)
+        elif not isinstance(key, MergeRows):
+            yield from self._functions.find(key)
+
+    def _need_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
+        """Return what the error for a name needs, if the rows at this path can lack it."""
+        known = self._find_columns(step)
+        if any(find_name(part, known) for part in _list_prefixes(name)):
+            return {}
+        if known:
+            return {path: f"{by}, whose rows have no column {name!r}"}
+        reads = (one for one in steps.in_running_order(step) if isinstance(one, steps.ReadStep))
+        names = [column for read in reads for column in self._find_columns(read)]
+        return {(*path, close): by for close in get_close_matches(name, names, 1)}
+
+    def _find_columns(self, step: Step) -> ColumnNames:
+        """Return the columns of a step's rows, or of both rows of its pairs; () if unknown."""
+        if isinstance(step, steps.JoinStep) and step.how not in ("semi", "anti"):
+            left, right = (find_columns(side, self._columns) for side in step.inputs)
+            return (*left, *right) if left and right else ()
+        return find_columns(step, self._columns)
+
+    def rewrite(self, *, narrows: bool) -> Step:
+        sources = self._prune_sources()
+        new: dict[Step, Step] = {}
+        gone: dict[Step, set[str]] = {}  # the columns that its rows no longer have
+        for step in self._steps:
+            if isinstance(step, steps.ReadStep):
+                own = tuple(sources.get(source, source) for source in step.sources)
+                new[step] = replace(step, sources=own)
+                gone[step] = {name for source in own for name in getattr(source, "unread", ())}
+                continue
+            inputs, gone[step] = [], set()
+            for side, earlier in enumerate(step.inputs):
+                dropped: tuple[str, ...] = ()
+                if narrows and step in self._input_needs and _stores(step, side):
+                    need = self._input_needs[step][side]
+                    dropped = self._list_unseen(earlier, need, gone[earlier])
+                inputs.append(_without(new[earlier], dropped))
+                gone[step].update(gone[earlier], dropped)
+            new[step] = replace(step, inputs=tuple(inputs))
+            if narrows and self._takers[step] > 1 and _is_fused(step):
+                dropped = self._list_unseen(step, self.needs[step], gone[step])
+                new[step] = _without(new[step], dropped)
+                gone[step].update(dropped)
+        return new[self._steps[-1]]
+
+    def _list_unseen(self, step: Step, need: Need, gone: set[str]) -> tuple[str, ...]:
+        """Return the columns that the rows of a step still have, and that nothing needs."""
+        if not all(map(_is_column, need)):
+            return ()
+        names = [name for name in find_columns(step, self._columns) if name not in gone]
+        return _choose_unseen(names, need)
+
+    def _prune_sources(self) -> dict[steps.SourceFacts, PrunedSource]:
+        readers: dict[Any, list[steps.ReadStep]] = defaultdict(list)
+        for read in self._reads:
+            for source in filter(_is_table, read.sources):
+                readers[source].append(read)
+        return {source: self._prune_source(source, reads) for source, reads in readers.items()}
+
+    def _prune_source(self, source: PipelineSource, reads: list[steps.ReadStep]) -> PrunedSource:
+        need = {path: by for read in reads for path, by in self.needs[read].items()}
+        for path, by in need.items():
+            if not _is_column(path):
+                return PrunedSource(source, (), f"all columns, for {by}")
+        is_alone = len(reads[0].sources) == 1
+        names = self._find_columns(reads[0]) if is_alone else source.column_names()
+        unread = _choose_unseen(names, need)
+        if not unread:
+            return PrunedSource(source, (), "all columns")
+        read = [name for name in names if name not in unread]
+        listed = shortened(", ".join(read), LISTED_CHARACTERS_MAX)
+        return PrunedSource(source, unread, f"{len(read)} of {len(names)} columns: {listed}")
+
+
+def _is_table(source: object) -> bool:
+    return isinstance(source, PipelineSource) and source.is_table
+
+
+def _is_column(path: KeyPath) -> bool:
+    """Whether a path into a row leaves the row's other columns unseen."""
+    return bool(path) and not isinstance(path[0], int)
+
+
+def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the need of one side of pairs. A name finds a column on both sides."""
+    for path, by in need.items():
+        if not path or not isinstance(path[0], int):
+            yield path, by
+        elif path[0] % 2 == side:
+            yield path[1:], by
+
+
+def _choose_unseen(names: Iterable[Any], need: Need) -> tuple[str, ...]:
+    """Return the names that no path can mean. One always stays, so that no row is empty."""
+    wanted = (path[0] for path in need if isinstance(path[0], str))
+    stems = {_stem(part) for name in wanted for part in _list_prefixes(name)}
+    names = [*names]
+    unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)
+    return unseen[len(unseen) == len(names) :]
+
+
+def _list_prefixes(name: str) -> list[str]:
+    return [name, *(name[:at] for at, letter in enumerate(name) if letter == ".")]
+
+
+@lru_cache(maxsize=1 << 12)
+def _stem(name: str) -> str:
+    return re.sub(r"(?:right|[_\s])+$", "", fold_name(name))
+
+
+def _stores(step: Step, side: int) -> bool:
+    """Whether a step can store the items of an input."""
+    is_only_keys = side == 1 and getattr(step, "how", "") in ("semi", "anti")
+    return isinstance(step, _STORING_STEPS) and not is_only_keys
+
+
+def _is_fused(step: Step) -> bool:
+    """Whether one more operation after this step needs no further stage."""
+    is_call = isinstance(getattr(step, "operation", None), plan.CallItems)
+    return isinstance(step, steps.ItemStep | steps.JoinStep) and not is_call
+
+
+def _without(step: Step, names: tuple[str, ...]) -> Step:
+    if not names:
+        return step
+    return steps.ItemStep(steps.HELPER, step.place, (step,), plan.MapItems(DropColumns(names)))

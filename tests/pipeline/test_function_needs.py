@@ -1,0 +1,166 @@
+"""The proof that a function uses only some columns. It needs no library, so any Python runs it."""
+
+import functools
+import operator
+import random
+
+import pytest
+
+from map_reduce.client.pipeline.function_needs import FunctionNeeds
+
+HELPERS = """
+def get_a(row): return row["a"]
+def second(other, row, last=0): return row["b"]
+def whole(row): return len(row)
+def spread(*rows): return len(rows[0])
+def countdown(row, n): return countdown(row, 0) if n else row["c"]
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(*arguments): return len(arguments[0])
+    return wrapper
+decorated = logged(get_a)
+peek = locals
+NAME = "d"
+"""
+
+PROVED = {
+    'row["a"] + row["b"]': "a b",
+    'row.get("a")': "a",
+    'row.get("x", row["b"])': "b x",
+    'row.get("x", [])': "x",
+    '("a" in row, "x" not in row)': "a x",
+    "f\"{row['a']:3}\"": "a",
+    'sum(row["a"] * n for n in range(3))': "a",
+    '[row["b"] for _ in "xy"]': "b",
+    '(lambda: row["c"])()': "c",
+    'row["a"] if row["b"] > 1 else row["c"]': "a b c",
+    "get_a(row)": "a",
+    'second(row["c"], row, 1)': "b c",
+    "[get_a(row) for _ in range(2)]": "a",
+    "countdown(row, 1)": "c",
+    "row is None": "",
+    "1": "",
+}
+
+UNPROVED = [
+    *("row", "len(row)", "row[NAME]", 'f"{row}"', "{**row}", "[*row.values()]", "bool(row)"),
+    *(
+        "whole(row)",
+        "spread(row)",
+        "decorated(row)",
+        "get_a(row=row)",
+        "second(row, row) + len(row)",
+    ),
+    *('len(locals()["row"])', 'eval("len(row)")', 'len(vars()["row"])', 'len(peek()["row"])'),
+    *('row.get("A".lower())', 'row.get("" + NAME)', 'row.get("a" if not NAME else "d")'),
+    *('(NAME if NAME else "a") in row', "(lambda: len(row))()"),
+    *("(whole if NAME else get_a)(row)", "[len(one) for one in [row]]", "(lambda r=row: len(r))()"),
+    *('{}.get("a", row)', "(lambda get_a: get_a(row))(len)", "len(other := row)", "row == {}"),
+    *("[(lambda: get_a(row))() for get_a in [len]]", 'row["a" if not NAME else "d"]'),
+    *('(row.get if NAME else len)("d")', "[len(row) for row in [row]]", "get_a([row][0])"),
+]
+
+STATEMENTS = [
+    "value = {}",
+    "other = row\n    value = len(other)",
+    'other = row\n    value = other["d"]',
+    "row = dict(row)\n    value = {}",
+    'try:\n        value = row["x"]\n    except KeyError:\n        value = {}',
+    "for _ in range(2):\n        value = {}",
+    "def inner():\n        return {}\n    value = inner()",
+    "def inner():\n        nonlocal value\n        value = row\n    value = 0\n    inner()",
+    "class Inner:\n        size = len(row)\n    value = Inner.size",
+    "a, b, c, d, e = row\n    value = 0",
+    'match row:\n        case {{"d": value}}: pass',
+]
+
+
+def define(source):
+    namespace = {"functools": functools, "__name__": "script"}
+    exec(HELPERS + source, namespace)
+    return namespace["function"]
+
+
+def find(function):
+    return FunctionNeeds([function]).find(function)
+
+
+@pytest.mark.parametrize("expression", PROVED)
+def test_constant_names_are_proved(expression):
+    paths = find(define(f"function = lambda row: {expression}")) - {(None,)}
+    assert paths == {(name,) for name in PROVED[expression].split()}
+
+
+@pytest.mark.parametrize("expression", UNPROVED)
+def test_any_other_use_needs_the_whole_row(expression):
+    assert () in find(define(f"function = lambda row: {expression}"))
+
+
+def test_the_sides_of_pairs_are_told_apart():
+    def unpacks(pair):
+        (left, _), right = pair[0], pair[1]
+        return left, right
+
+    def names(pair):
+        left, right = pair
+        return left["a"] if right is None else right.get("b")
+
+    assert find(lambda pair: (pair[0][1]["a"], pair[1])) == {(0, 1, "a"), (1,)}
+    assert find(names) == {(0, None), (0, "a"), (1, None), (1, "b")}
+    assert any(path in find(unpacks) for path in [(0,), (0, 0)])
+
+
+def test_only_plain_functions_and_itemgetters_are_read():
+    class Getter:
+        def __call__(self, row):
+            return row["a"]
+
+    assert find(operator.itemgetter("a", "b")) == {("a",), ("b",)}
+    for function in (Getter(), Getter().__call__, functools.partial(lambda row: 1), len):
+        assert find(function) == {()}
+
+
+@pytest.mark.parametrize(
+    "rebinding",
+    [
+        "def change():\n    global get_a\n    get_a = whole",
+        "def change():\n    globals()['get_a'] = whole",
+        "class Changer:\n    def run(self, module): module.get_a = whole\ndef use(): Changer()",
+    ],
+)
+def test_a_global_that_can_be_rebound_is_not_followed(rebinding):
+    assert find(define(f"{rebinding}\nfunction = lambda row: get_a(row)")) == {()}
+
+
+def test_a_cell_is_followed_unless_something_that_is_sent_rebinds_it():
+    def helper(row):
+        return row["a"]
+
+    def change(row):
+        nonlocal helper
+        helper = len
+
+    def function(row):
+        return helper(row)
+
+    assert find(function) == {("a",)}
+    assert FunctionNeeds([function, {"step": functools.partial(change)}]).find(function) == {()}
+
+
+def test_random_functions_give_the_same_for_pruned_rows():
+    row, chance, pruned = dict(zip("abcde", range(1, 6), strict=True)), random.Random(1), 0
+    forms = ["({}, {})", "{} if {} else 0", "{} and {}", "second({}, row), {}", "[{}, str({})]"]
+
+    def draw(depth):
+        if not depth:
+            return f"({chance.choice([*PROVED] if chance.random() < 0.85 else UNPROVED[:10])})"
+        return f"({chance.choice(forms).format(draw(depth - 1), draw(chance.randrange(depth)))})"
+
+    for _ in range(300):
+        body = chance.choice(STATEMENTS).format(draw(chance.randrange(3)))
+        function = define(f"def function(row):\n    {body}\n    return value")
+        if all(path and not isinstance(path[0], int) for path in find(function)):
+            seen = {name: row[name] for (name,) in find(function) if name in row}
+            assert function(seen) == function(row), body
+            pruned += len(seen) < len(row)
+    assert pruned > 50

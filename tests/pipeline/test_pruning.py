@@ -1,0 +1,199 @@
+"""Columns that no step can see are not read, and that changes no answer and no bad record."""
+
+import csv
+import random
+from datetime import date
+
+import pytest
+
+from map_reduce import Csv, Options, Parquet, reducers
+from map_reduce.client.pipeline import pruning
+from map_reduce.errors import InputUnreadableError
+from map_reduce.jobs.scheduling import stages
+
+pa = pytest.importorskip("pyarrow")
+pq = pytest.importorskip("pyarrow.parquet")
+
+SALES = [
+    {"id": n % 7, "city": "AB"[n % 2], "Unit Price": n, "note": f"n{n}", "day": date(2026, 1, 1)}
+    for n in range(30)
+]
+SHOPS = [{"id": n, "city": "CD"[n % 2], "city_right": "E", "size": n} for n in range(3, 10)]
+
+
+def write(path, rows):
+    path.parent.mkdir(exist_ok=True)
+    if path.suffix == ".parquet":
+        pq.write_table(pa.Table.from_pylist(rows), path, row_group_size=8)
+        return Parquet(path)
+    with open(path, "w", newline="") as file:
+        csv.writer(file).writerows([rows[0], *(row.values() for row in rows)])
+    return Csv(path, types={name: int for name, cell in rows[0].items() if type(cell) is int})
+
+
+@pytest.fixture(params=["parquet"])
+def ending(request):
+    return request.param
+
+
+@pytest.fixture
+def sales(read, tmp_path, ending):
+    return read(write(tmp_path / f"sales.{ending}", SALES))
+
+
+@pytest.fixture
+def shops(read, tmp_path, ending):
+    return read(write(tmp_path / f"shops.{ending}", SHOPS))
+
+
+def notes(pipeline):
+    lines = (line.strip() for line in pipeline.explain().splitlines() if " columns" in line)
+    return sorted({line.partition(" at ")[0] for line in lines})
+
+
+def price(row):
+    return row["Unit Price"]
+
+
+def test_explain_names_the_columns_or_the_step_that_needs_all(sales, shops):
+    cheap = sales.filter(lambda row: price(row) < 9)
+    assert notes(cheap.count_by("city")) == ["2 of 5 columns: city, Unit Price"]
+    assert notes(cheap) == ["all columns, for collect()"]
+    assert notes(cheap.map(len)) == ["all columns, for map(len)"]
+    assert notes(cheap.persist().select("id")) == ["all columns, for persist()"]
+    assert notes(sales.join(shops, on="id").map(lambda pair: pair[1]["size"])) == [
+        "1 of 5 columns: id",
+        "2 of 4 columns: id, size",
+    ]
+
+
+def test_workers_get_only_the_columns_that_are_needed(sales, monkeypatch):
+    monkeypatch.setattr(pruning.FunctionNeeds, "find", lambda *_: {("city",)})
+    assert sales.map(tuple).distinct().collect() == [("city",)]
+
+
+def test_a_column_of_a_filter_is_not_stored(sales, monkeypatch):
+    found = pruning.FunctionNeeds.find
+    monkeypatch.setattr(
+        pruning.FunctionNeeds, "find", lambda self, f: set() if f is tuple else found(self, f)
+    )
+    names = sales.filter(price).distinct("city").map(tuple)
+    assert names.collect() == [("city",)] * 2
+
+
+def draw_pipeline(chance, sales, shops):
+    left = chance.choice(
+        [
+            sales,
+            sales.filter(lambda row: price(row) % 3),
+            sales.assign(size=lambda row: row["note"] * 2),
+            sales.sample(0.5, seed=1),
+            sales.sort("note").limit(9),
+            sales.distinct(["id", "city"]),
+            sales.concat(sales.filter(lambda row: "x" in row or row["id"] > 3)),
+        ]
+    )
+    right = shops.filter(chance.choice([lambda row: row["size"] > 4, lambda row: False]))
+    how = chance.choice(["inner", "left", "right", "outer", "semi", "anti"])
+    if how in ("semi", "anti"):
+        return left.join(right, on="id", how=how).select("unit_price")
+    if chance.random() < 0.25:
+        pairs = left.join(right, on="id", how=how)
+        return pairs.map(lambda pair: None if pair[1] is None else pair[1]["city"])
+    names = ["city", "city_right", "city_right_right", "size", "UnitPrice", "id"]
+    by = chance.sample(names, 2)
+    return left.join(right, on="id", how=how, merge=True).aggregate(by, n=reducers.count)
+
+
+def test_random_pipelines_give_the_same_without_pruning(sales, shops, ending, monkeypatch):
+    chance = random.Random(ending)
+    for number in range(8):
+        pipeline = draw_pipeline(chance, sales, shops)
+        monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1 if number % 2 else 1 << 20)
+        assert all(" of " in note for note in notes(pipeline) if note != "all columns")
+        pruned = sorted(map(repr, pipeline.collect()))
+        with monkeypatch.context() as patch:
+            patch.setattr(pruning, "prune_columns", lambda last, *_, **__: last)
+            assert pruned == sorted(map(repr, pipeline.collect())), pipeline
+
+
+def test_a_seed_gives_the_same_numbers(read, sales, monkeypatch):
+    seeded = read(sales, options=Options(seed=3)).filter(price).distinct("id")
+    drawn = seeded.map(lambda row: (row["id"], random.random()))
+    pruned = drawn.collect()
+    monkeypatch.setattr(pruning, "prune_columns", lambda last, *_, **__: last)
+    assert pruned == drawn.collect()
+
+
+def test_a_misspelt_name_is_compared_with_all_columns(sales, shops):
+    joined = sales.filter(price).join(shops, on="id", merge=True)
+    with pytest.raises(KeyError, match=r"'note'.*the columns are id, city, Unit Price, note, day"):
+        joined.count_by("nots").collect()
+    unknown = sales.join(shops.map(dict), on="id", merge=True)
+    with pytest.raises(KeyError, match="did you mean 'note'"):
+        unknown.count_by("nots").collect()
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [(Options(cache=True), "the cache"), (Options(on_bad_record="skip:1"), "the file of bad")],
+    ids=["cache", "skip"],
+)
+def test_the_cache_and_bad_records_get_whole_rows(read, sales, options, reason):
+    [note] = notes(read(sales, options=options).select("id"))
+    assert note.startswith(f"all columns, for {reason}")
+
+
+def test_nested_names_partitions_and_columns_of_some_files(read, tmp_path):
+    write(tmp_path / "year=1/a.parquet", [{"user": {"id": 1}, "x": 1.5, "y": "y"}])
+    write(tmp_path / "year=2/b.parquet", [{"user": {"id": 2}, "x": 2.5, "late": 3}])
+    write(tmp_path / "year=3/c.parquet", [{"user": {"id": 3}}])
+    table = read(Parquet(tmp_path))
+    assert notes(table.select("user.id", "year")) == ["2 of 4 columns: user, year"]
+    assert table.select("user.id", "year").collect() == [
+        {"user.id": n, "year": n} for n in (1, 2, 3)
+    ]
+    assert table.map(lambda row: row.get("late")).collect() == [None, 3, None]
+    assert table.map(lambda row: row["year"]).collect() == [1, 2, 3]
+    assert table.count() == 3
+
+
+FAR_DAYS = pa.array([0, 3_000_000], pa.int32()).view(pa.date32())
+BAD_COLUMNS = {
+    "date": FAR_DAYS,
+    "timestamp": pa.array([0, 1 << 60]).view(pa.timestamp("us")),
+    "text": pa.array([b"a", b"\xff"]).view(pa.string()),
+    "nested": pa.ListArray.from_arrays([0, 1, 2], pa.StructArray.from_arrays([FAR_DAYS], ["d"])),
+}
+
+
+@pytest.mark.parametrize("kind", BAD_COLUMNS)
+def test_a_value_that_python_cannot_represent_is_bad_in_any_column(read, tmp_path, kind):
+    pq.write_table(pa.table({"id": [1, 2], "other": BAD_COLUMNS[kind]}), tmp_path / "a.parquet")
+    ids = read(Parquet(tmp_path / "a.parquet")).select("id")
+    assert notes(ids) == ["1 of 2 columns: id"]
+    with pytest.raises(InputUnreadableError, match=r"row 1 of .* column 'other'"):
+        ids.collect()
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        (b"2,x,b", "'x' in column 'n'"),
+        (b"2,2,b,c", "number of columns"),
+        (b"2,2,\xff", "is not utf-8"),
+    ],
+    ids=["type", "cells", "encoding"],
+)
+def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
+    (tmp_path / "a.csv").write_bytes(b"id,n,text\n" + b"1,1,a\n" * 100 + line + b"\n")
+    ids = read(Csv(tmp_path / "a.csv", types={"n": int}, encoding="utf-8")).select("id")
+    with pytest.raises(Exception, match=problem):
+        ids.collect()
+
+
+def test_rows_of_csv_are_blank_or_headers_by_all_their_cells(read, tmp_path):
+    (tmp_path / "a.csv").write_text("id,text\n1,a\n,b\n,\nid,text\nid,é\n", encoding="utf-8")
+    rows = read(Csv(tmp_path / "a.csv"))
+    assert rows.map(lambda row: row["id"]).collect() == ["1", "", "id"]
+    assert sorted(rows.count_by("id").collect()) == [("", 1), ("1", 1), ("id", 1)]
