@@ -53,6 +53,8 @@ class EngineCall(NamedTuple):
     stop: Callable[[], None] = lambda: None
     """Ends the call early if it is called in the process that runs it. For engines that can call a
     function there meanwhile."""
+    is_replicated: bool = False
+    """Whether the engine will be asked to ``replicate`` the bytes that the call keeps."""
 
 
 class Returned(NamedTuple):
@@ -63,15 +65,30 @@ class Returned(NamedTuple):
     kept: Any
 
 
+class Replicated(NamedTuple):
+    """A reference to bytes that the engine never computes again. ``is_safe``: whether they survive
+    the loss of any one worker."""
+
+    kept: Any
+    is_safe: bool
+
+
 class Engine(Protocol):
-    """Runs functions on many processors. Safe to use from many threads."""
+    """Runs functions on many processors. Safe to use from many threads.
+
+    The output of a pipeline's stages stays in an engine that also has the method
+    ``replicate(kept) -> Replicated``. It sees to it that two workers have the kept bytes, and can
+    wait for that. It is called again with its own reference when workers have come or gone, and
+    raises ``BlockMissingError`` if no worker has the bytes.
+    """
 
     @property
     def slots(self) -> int:
         """How many calls run at the same time. It is read every second, can change, and can be 0.
 
-        Two more attributes are optional: ``at_once``, if the engine should get more calls at a
-        time, and ``slots_per_process``, if one process never runs all of them.
+        Three more attributes are optional: ``at_once``, if the engine should get more calls at a
+        time; ``slots_per_process``, if one process never runs all of them; and ``workers``, the
+        set of their names, which shows that one was replaced.
         """
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:

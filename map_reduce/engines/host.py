@@ -28,9 +28,11 @@ from functools import cache, partial
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.engines.kept import is_intact, running_checksums
+from map_reduce.engines.stage_parts import part_lost
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     AttemptId,
@@ -63,13 +65,23 @@ SLOTS_MAX = 1024
 EngineFuture = Future[tuple[Outcome, OutputData]]
 
 
+class HostedGap(msgspec.Struct, frozen=True, array_like=True):
+    """The place of a part of a stage: at an offset in the side input with a number, or in the
+    split, which follows the side inputs. ``checksums``: see ``kept.py``."""
+
+    file: int
+    offset: int
+    checksums: tuple[int, int]
+
+
 class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     """An attempt that is sent to an engine's worker.
 
-    The slices of its call, followed by ``passed``, are the bytes of the functions, of the side
-    inputs, of the split, and of ``LocalInput.sources``, if there are any. ``tried``: the sites that
-    decline it (``site_retries.py``). ``slots``: how many calls the engine can run in one process.
-    ``checksums``: of each source of a reduce task (``kept.py``).
+    The slices of its call, followed by ``passed``, are the bytes of the ``gaps``, of the
+    functions, of the side inputs, of the split, and of ``LocalInput.sources``, if there are any.
+    ``tried``: the sites that decline it (``site_retries.py``). ``slots``: how many calls the engine
+    can run in one process. ``checksums``: of each source of a reduce task (``kept.py``).
+    ``keeps_part``: whether its part of the stage's output stays in the engine.
     """
 
     order: StartAttempt
@@ -80,12 +92,15 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     tried: tuple[str, ...] = ()
     slots: int = 1
     checksums: tuple[tuple[int, int], ...] = ()
+    gaps: tuple[HostedGap, ...] = ()
+    keeps_part: bool = False
 
 
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of an attempt, and what it has printed. ``result`` is the output of a reduce task
     if it is too large for the outcome. ``site``: where it ran. ``bad_records``: the file with
-    those that it has left out. ``checksums``: of a map's output (``kept.py``)."""
+    those that it has left out. ``checksums``: of a map's output (``kept.py``), or of a part that
+    stays in the engine, which has ``part_bytes``."""
 
     outcome: Outcome
     lines: tuple[WrittenLine, ...]
@@ -93,6 +108,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     site: str = ""
     bad_records: bytes = b""
     checksums: tuple[int, ...] = ()
+    part_bytes: int = 0
 
 
 class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
@@ -129,7 +145,7 @@ class AttemptHost:
         self._idle_since_s = 0.0
 
     def run(self, hosted: HostedAttempt, local: LocalInput) -> tuple[HostedOutcome, bytes]:
-        """Run an attempt. Returns its outcome, and the output of a map.
+        """Run an attempt. Returns its outcome, and the output that stays in the engine.
 
         Raises:
             CancelledError: the attempt was stopped.
@@ -153,11 +169,13 @@ class AttemptHost:
                 workers.pool.stop(*msgspec.structs.astuple(order.attempt))
                 raise
             output, bad_records = _take(produced), _take(files.get(BAD_RECORDS_FILE))
+        told = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
         if isinstance(outcome, MapOutput) and outcome.kept is None:
-            sums = running_checksums(output, outcome.sizes)
-            return HostedOutcome(outcome, tuple(lines), None, site(), bad_records, sums), output
-        result = None if produced is None else output
-        return HostedOutcome(outcome, tuple(lines), result, site(), bad_records), b""
+            return replace(told, checksums=running_checksums(output, outcome.sizes)), output
+        if hosted.keeps_part and output and not isinstance(outcome, Failed):
+            checksums = running_checksums(output, [len(output)])
+            return replace(told, checksums=checksums, part_bytes=len(output)), output
+        return replace(told, result=None if produced is None else output), b""
 
     def stop(self, attempt: AttemptId) -> None:
         """End an attempt if it runs here."""
@@ -256,20 +274,28 @@ os.register_at_fork(after_in_child=HOST.begin_anew)
 
 
 def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and a map's output; or
-    nothing if this site declines."""
+    """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and the output that stays
+    in the engine; or nothing if this site declines."""
     hosted = msgpack_decoder(HostedAttempt).decode(argument)
     if hosted.tried and site() in hosted.tried:
         time.sleep(HOLD_S)
         return b"", b""
-    if changed := _changed_sources(hosted, inputs):
-        return msgspec.msgpack.encode(HostedOutcome(sources_lost(changed), (), None, site())), b""
+    if (failed := _check_inputs(hosted, inputs)) is not None:
+        return msgspec.msgpack.encode(HostedOutcome(failed, (), None, site())), b""
     folder = HOST.folder(hosted)
     try:
         outcome, output = HOST.run(hosted, _write_inputs(hosted, inputs, folder))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     return msgspec.msgpack.encode(outcome), output
+
+
+def _check_inputs(hosted: HostedAttempt, inputs: Sequence[bytes]) -> Failed | None:
+    """Return the attempt's failure if the engine has replaced lost input with other bytes."""
+    if not all(map(is_intact, inputs, (gap.checksums for gap in hosted.gaps))):
+        return part_lost(hosted.order)
+    changed = _changed_sources(hosted, inputs)
+    return sources_lost(changed) if changed else None
 
 
 def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Source]:
@@ -292,16 +318,16 @@ def sources_lost(sources: Sequence[Source]) -> Failed:
 def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) -> LocalInput:
     """Write an attempt's input to files."""
     rest = iter([*inputs, *hosted.passed])
+    parts = [(gap, next(rest)) for gap in hosted.gaps]
     functions = split = None
     if hosted.functions:
         functions = folder / "functions"
         functions.write_bytes(next(rest))
     side_inputs = [folder / f"side-{number}" for number in range(len(hosted.order.side_inputs))]
-    for path in side_inputs:
-        path.write_bytes(next(rest))
     if hosted.split:
         split = folder / "split"
-        split.write_bytes(next(rest))
+    for number, path in enumerate(side_inputs if split is None else [*side_inputs, split]):
+        _fill_gaps(path, next(rest), [(g.offset, part) for g, part in parts if g.file == number])
     sources = []
     if isinstance(hosted.order.work, SampleWork):  # a file for each split
         for number, data in enumerate(rest):
@@ -316,6 +342,16 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
                 sources.append(LocalSource(path, offset, len(data)))
                 offset += len(data)
     return LocalInput(functions, split, tuple(sources), side_inputs=tuple(side_inputs))
+
+
+def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> None:
+    """Write the data to a file, with each part at its offset in the data."""
+    view, written = memoryview(data), 0
+    with open(path, "wb") as file:
+        for offset, part in parts:
+            file.writelines([view[written:offset], part])
+            written = offset
+        file.write(view[written:])
 
 
 def stop(attempt: AttemptId) -> None:

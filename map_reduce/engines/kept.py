@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from itertools import accumulate
 from typing import Any
 
-from map_reduce.engines import Engine, EngineCall, Returned, Slice
+from map_reduce.engines import Engine, EngineCall, Slice
 
 
 def running_checksums(output: bytes, sizes: Sequence[int]) -> tuple[int, ...]:
@@ -38,7 +38,7 @@ class KeptBytes:
 
     def __init__(self, kept: Any, sizes: Sequence[int], checksums: Sequence[int] = ()) -> None:
         self.kept = kept
-        self.probe: Future[Returned] | None = None
+        self.probe: Future[Any] | None = None
         self._offsets = array("Q", accumulate(sizes, initial=0))
         self._checksums = array("I", (0, *checksums))
 

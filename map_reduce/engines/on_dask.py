@@ -3,35 +3,53 @@
 A call is two tasks, however much it reads. A result that it reads whole is a dependency. Parts of
 results it fetches itself, with one request to each worker that has some: as dependencies, they
 would need a task for each pair of a map and a reduce task.
+
+Replicated bytes are no results, which Dask would compute again. They are data, like scattered data,
+with a key for each copy, since Dask deletes second copies of one key. A worker takes its copy in
+its event loop, so the copy does not wait for the tasks that run there.
 """
 
 from __future__ import annotations
 
 import logging
 import pickle
+import random
+import uuid
+import zlib
 from collections.abc import Sequence
 from concurrent.futures import CancelledError, Future
 from typing import Any, NamedTuple
 
 import distributed
+from distributed.comm import get_address_host
 from distributed.utils import sync
 
-from map_reduce.engines import EngineCall, EngineFunction, Returned
-from map_reduce.errors import ClusterError, ConfigError, NoNodeError
+from map_reduce.engines import EngineCall, EngineFunction, Replicated, Returned
+from map_reduce.errors import BlockMissingError, ClusterError, ConfigError, NoNodeError
 
 SCATTERED_BYTES_MIN = 1 << 20
 """Larger arguments go directly to a worker, not through the scheduler."""
 
+COPY_S_MAX = 600.0
+
 Results = tuple[bytes, bytes]
-Cut = tuple[str, int, int]  # the key of a result, and the range of its kept bytes
+Cut = tuple[tuple[str, ...], int, int]  # the keys of equal results, and a range of their bytes
 _log = logging.getLogger(__name__)
 
 
 class DaskKept(NamedTuple):
-    """Dask's future of both results of a call, and the size of the second."""
+    """Dask's future of both results of a call, or those of their copies; and the size of the
+    second result. ``checksum``: of the first result, if copies will be made. It shows whether Dask
+    has run the call again."""
 
-    results: Any
+    futures: tuple[Any, ...]
     size_bytes: int
+    is_replicated: bool = False
+    checksum: int | None = None
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return tuple(future.key for future in self.futures)
 
 
 class DaskEngine:
@@ -52,6 +70,10 @@ class DaskEngine:
     @property
     def slots_per_process(self) -> int:
         return max(self._client.nthreads().values(), default=1)
+
+    @property
+    def workers(self) -> frozenset[str]:
+        return frozenset(self._client.nthreads())
 
     @classmethod
     def at(cls, where: Any) -> DaskEngine:
@@ -77,10 +99,12 @@ class DaskEngine:
     def _start(self, call: EngineCall) -> Future[Returned]:
         ranges, needed = [], {}
         for kept, first, last in call.slices:
-            ranges.append((kept.results.key, first, last))
+            ranges.append((kept.keys, first, last))
             # A task that reads one result runs where that is, so no more than its part travels.
-            if last - first == kept.size_bytes or len(call.slices) == 1:
-                needed[kept.results.key] = kept.results
+            if not kept.is_replicated and (
+                last - first == kept.size_bytes or len(call.slices) == 1
+            ):
+                needed[kept.keys] = kept.futures[0]
         # Dask would take keys in a task's arguments for dependencies.
         plan = pickle.dumps((ranges, [*needed]))
         argument = self._send(call.argument)
@@ -102,6 +126,36 @@ class DaskEngine:
             except (OSError, distributed.TimeoutError) as error:
                 _log.info("no worker took an argument, so it goes to the scheduler: %s", error)
         return argument
+
+    def replicate(self, kept: DaskKept) -> Replicated:
+        """See ``Engine``. The second copy goes to another machine, if there is one."""
+        holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
+        copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
+        if not copies:
+            raise BlockMissingError("no worker of Dask has the bytes")
+        holder = next(iter(copies))
+        if not kept.is_replicated:
+            copies = {holder: self._copy(kept, holder)}
+        if len(copies) == 1 and (others := [*self.workers - {holder}]):
+            apart = [each for each in others if get_address_host(each) != get_address_host(holder)]
+            other = random.choice(apart or others)
+            copies[other] = self._copy(DaskKept((copies[holder],), kept.size_bytes), other)
+        return Replicated(DaskKept((*copies.values(),), kept.size_bytes, True), len(copies) > 1)
+
+    def _copy(self, kept: DaskKept, worker: str) -> Any:
+        """Let a worker take a copy. Returns its future, without which Dask deletes it."""
+        future = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
+        whole = kept.keys, 0, kept.size_bytes
+        self._client.run(
+            _take_copy,
+            whole,
+            kept.checksum,
+            future.key,
+            self._client.id,
+            workers=[worker],
+            callback_timeout=COPY_S_MAX,
+        )
+        return future
 
     def close(self) -> None:
         if self._owned:
@@ -125,7 +179,8 @@ class DaskFuture(Future[Returned]):
             return
         try:
             told, size_bytes = reply.result()
-            self.set_result(Returned(told, DaskKept(results, size_bytes)))
+            checksum = zlib.crc32(told) if self._call.is_replicated else None
+            self.set_result(Returned(told, DaskKept((results,), size_bytes, checksum=checksum)))
         except BaseException as error:  # noqa: BLE001  raised by result()
             self.set_exception(error)
         self._reply = None
@@ -155,23 +210,39 @@ def _call(function: EngineFunction, argument: bytes, plan: bytes, *needed: Resul
 
 async def _fetch(worker: Any, cuts: Sequence[Cut]) -> dict[Cut, bytes]:
     """Fetch parts of results directly from the workers that have them."""
-    holders = await worker.scheduler.who_has(keys=[key for key, _, _ in cuts])
+    holders = await worker.scheduler.who_has(keys=[key for keys, _, _ in cuts for key in keys])
     wanted: dict[str, list[Cut]] = {}
     for cut in cuts:
-        if not (addresses := holders.get(cut[0])):
-            raise ClusterError("no worker of Dask has the output of a map")
-        wanted.setdefault(addresses[0], []).append(cut)
-    pieces: dict[Cut, bytes] = {}
+        if not (addresses := [address for key in cut[0] for address in holders.get(key, ())]):
+            raise ClusterError("no worker of Dask has the output of an earlier task")
+        address = worker.address if worker.address in addresses else random.choice(addresses)
+        wanted.setdefault(address, []).append(cut)
+    here = wanted.pop(worker.address, [])
+    pieces = dict(zip(here, _cut(here, worker), strict=True))
     for address, there in wanted.items():
         # The request of Client.run, which itself would send the bytes through the scheduler.
         answer = await worker.rpc(address).run(
             function=pickle.dumps(_cut), args=pickle.dumps((there,)), kwargs=pickle.dumps({})
         )
         if answer["status"] != "OK":
-            raise ClusterError(f"{address} no longer has the output of a map")
+            raise ClusterError(f"{address} no longer has the output of an earlier task")
         pieces.update(zip(there, answer["result"], strict=True))
     return pieces
 
 
 def _cut(cuts: Sequence[Cut], dask_worker: Any) -> list[bytes]:
-    return [dask_worker.data[key][1][first:last] for key, first, last in cuts]
+    data = dask_worker.data
+    return [data[max(keys, key=data.__contains__)][1][first:last] for keys, first, last in cuts]
+
+
+async def _take_copy(
+    whole: Cut, checksum: int | None, key: str, client: str, dask_worker: Any
+) -> None:
+    """Fetch bytes, and keep them for a client. ``Client.scatter`` makes the same two requests."""
+    if checksum is not None and zlib.crc32(dask_worker.data[whole[0][0]][0]) != checksum:
+        raise BlockMissingError("Dask has lost the output of a task, and has computed another")
+    pieces = await _fetch(dask_worker, [whole])
+    sizes = dask_worker.update_data({key: (b"", pieces[whole])})["nbytes"]
+    await dask_worker.scheduler.update_data(
+        who_has={key: [dask_worker.address]}, nbytes=sizes, client=client
+    )

@@ -8,6 +8,9 @@
 So data between tasks goes through Spark's own shuffle, and only ``reply`` is sent to this process.
 An argument that is too large for a task goes through the shuffle too, in parts. A reply that is too
 large for its share of a job's results is fetched in parts, each by a job of its own.
+
+Bytes that are to be replicated are cached on two executors, as a local checkpoint, which Spark does
+not compute again. Spark replaces a lost copy by itself.
 """
 
 from __future__ import annotations
@@ -27,8 +30,8 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
-from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned
-from map_reduce.errors import ClusterError, ConfigError, NoNodeError
+from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Replicated, Returned
+from map_reduce.errors import BlockMissingError, ClusterError, ConfigError, NoNodeError
 
 PER_SLOT = 8
 """Calls sent at a time. Few Spark jobs are best, as each reads all data that it cuts."""
@@ -117,9 +120,30 @@ class SparkEngine:
             ) from error
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
+        futures = {
+            kind: iter(self._start([call for call in calls if call.is_replicated == kind]))
+            for kind in {call.is_replicated for call in calls}
+        }
+        return [next(futures[call.is_replicated]) for call in calls]
+
+    def _start(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
         batch = SparkBatch(self, f"map-reduce-{next(self._batches)}", calls)
+        futures = batch.futures
         threading.Thread(target=batch.run, name=batch.name, daemon=True).start()
-        return batch.futures
+        return futures
+
+    def replicate(self, kept: SparkKept) -> Replicated:
+        """See ``Engine``. This only counts the copies that Spark has made. An executor in the
+        driver's process cannot be lost alone, so it needs no second one."""
+        scala = self.context._jsc.sc()
+        if scala.isLocal():
+            return Replicated(kept, is_safe=True)
+        storage = self.context._jvm.org.apache.spark.storage
+        block = storage.RDDBlockId(kept.cached.rows.id(), kept.number)
+        copies = scala.env().blockManager().master().getLocations(block).size()
+        if not copies:
+            raise BlockMissingError("no executor of Spark has the bytes")
+        return Replicated(kept, is_safe=copies > 1)
 
     def forget(self, rows: Any) -> None:
         """Drop rows that are no longer needed."""
@@ -171,7 +195,7 @@ class SparkBatch:
         context = self._engine.context
         try:
             context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
-            rows = self._rows().persist(StorageLevel.MEMORY_AND_DISK)
+            rows = self._cache(self._rows())
             cached = CachedRows(self._engine, rows)
             share_bytes = self._engine.result_bytes_max // len(self._calls)
             for number, problem, reply in rows.map(partial(_reply, share_bytes)).collect():
@@ -183,6 +207,14 @@ class SparkBatch:
         except BaseException as error:  # noqa: BLE001  raised by the futures
             for future in self.futures:
                 future.end(error)
+        finally:  # the futures refer to this batch, which must not keep their data in Spark
+            self._calls, self.futures = (), []
+
+    def _cache(self, rows: Any) -> Any:
+        if not self._calls[0].is_replicated or self._engine.context._jsc.sc().isLocal():
+            return rows.persist(StorageLevel.MEMORY_AND_DISK)
+        rows.persist(StorageLevel.MEMORY_AND_DISK_2).localCheckpoint()
+        return rows
 
     def _fetch(self, rows: Any, number: int, reply: SparkReply) -> bytes:
         """Return the whole reply of a call, whose row is the partition with its number."""

@@ -117,9 +117,8 @@ def open_engine(target: Any) -> tuple[Session, str]:
         undo.callback(scratch.close)
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         undo.pop_all()  # from now on the pool and its node close them
-    workers = NodeWorkers(
-        scratch, pool, RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.follow_size)
-    )
+    remote = RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.follow_size, pool.has)
+    workers = NodeWorkers(scratch, pool, remote)
     where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=min(pool.slots, host.SLOTS_MAX))
     session = embed_with(workers, cluster, config)

@@ -2,15 +2,16 @@
 
     submit ──▶ batch ──▶ Engine.submit ──▶ host.attempt on some worker
                              │
-    ended(outcome) ◀─ reply ─┴─ kept: the output of a map, for the reduce tasks that read it
+    ended(outcome) ◀─ reply ─┴─ kept: the output of a map, or a part of a stage's output
 
 One thread talks to the engine and to the node. Requests of other threads are events for it.
 Attempts that come shortly after one another are sent to the engine together, since some engines
 work best with few large requests (Spark).
 
-Input of reduce tasks, and data that several tasks read (large functions, datasets), stays in the
-engine until its job is over. If the engine fails a call, the attempt is sent again when it is known
-which of its inputs are lost: uploads are repeated, and the scheduler is told of lost map outputs.
+Input of reduce tasks and of later stages, and data that several tasks read (large functions,
+datasets), stays in the engine until no stage needs it. If the engine fails a call, the attempt is
+sent again when it is known which of its inputs are lost: uploads are repeated, the scheduler is
+told of lost map outputs, and parts of stages are copied again (``stage_parts.py``).
 """
 
 from __future__ import annotations
@@ -25,14 +26,17 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
 from map_reduce.engines.kept import KeptBytes, probe
 from map_reduce.engines.site_retries import Sites, SiteSearch
 from map_reduce.engines.size import EngineSize
-from map_reduce.errors import ClusterError, Refused
+from map_reduce.engines.stage_parts import PartCopier, StagePart, part_lost, with_part_named
+from map_reduce.errors import BlockMissingError, ClusterError, Refused
 from map_reduce.messages import (
     AttemptId,
     BlockItems,
@@ -75,7 +79,7 @@ class UploadNeeded(Exception):
 
 
 class EnginePool:
-    """Runs attempts on an engine (a ``WorkerPool``); map outputs stay there.
+    """Runs attempts on an engine (a ``WorkerPool``); map outputs and parts of stages stay there.
 
     Args:
         engine: the engine, which is closed with the pool.
@@ -88,6 +92,7 @@ class EnginePool:
         self.slots = self.size.at_once
         self._engine = engine
         self._sites = Sites(engine)
+        self._copier = PartCopier(engine, scratch)
         self._hash_seed = hash_seed
         self._scratch = scratch
         self._numbers = itertools.count()
@@ -95,7 +100,7 @@ class EnginePool:
         self._tasks: dict[Assignment, Future[Returned] | None] = {}  # not ended
         self._closed = False
         self._events: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        # Only the thread uses the rest.
+        # Only the thread changes the rest.
         self._batch: list[Assignment] = []
         self._kept: dict[str, KeptBytes] = {}
         self._resends: dict[str, Counter[int]] = {}  # by job, and number of the attempt
@@ -111,6 +116,7 @@ class EnginePool:
         def changed() -> None:
             self.slots = self.size.at_once
             self._sites.note_change()
+            self._events.put(self._repair_parts)
             resized(self.slots)
 
         resized(self.slots)
@@ -152,8 +158,12 @@ class EnginePool:
         return False
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
-        """Let the engine forget the map outputs and side inputs whose names begin like this."""
+        """Let the engine forget the outputs and side inputs whose names begin like this."""
         self._events.put(partial(self._forget, *prefixes))
+
+    def has(self, name: str) -> bool:
+        """Whether the block with this name is a part of a stage that this pool keeps."""
+        return isinstance(self._kept.get(name), StagePart)
 
     def running(self) -> tuple[Running, ...]:
         """All attempts that have not ended: only the engine knows which of them run."""
@@ -181,6 +191,7 @@ class EnginePool:
             self._events.put(partial(_cancel, task, future))
         self._events.put(None)
         self._thread.join(JOIN_WAIT_S)
+        self._copier.close()
         self._kept.clear()  # so that another party's cluster forgets the data too
         self._engine.close()
         host.HOST.leave()  # if the engine ran its calls in this process
@@ -270,7 +281,13 @@ class EnginePool:
         """Build the call for a task. Raises UploadNeeded."""
         order, local, work = task.order, task.local, task.order.work
         slices: list[Slice] = []
-        checksums = []
+        files, gaps, checksums = [*local.side_inputs, local.split], [], []
+        for gap in local.gaps:
+            part = self._kept[gap.name]
+            assert isinstance(part, StagePart)
+            whole, file = part.slice(), part.file
+            slices.append(whole if file is None else self._uploaded_slice(f"{gap.name}/sent", file))
+            gaps.append(host.HostedGap(files.index(gap.path), gap.offset, part.checksums(whole)))
         passed: tuple[bytes, ...] = ()
         if local.functions is not None:
             assert order.functions.ref is not None
@@ -293,8 +310,8 @@ class EnginePool:
         elif local.sources:
             passed = tuple(s.path.read_bytes() if s.path.name else b"" for s in local.sources)
         if order.skipping is not None:
-            skipping = msgspec.structs.replace(order.skipping, has_other_nodes=True)
-            order = msgspec.structs.replace(order, skipping=skipping)
+            skipping = replace(order.skipping, has_other_nodes=True)
+            order = replace(order, skipping=skipping)
         hosted = host.HostedAttempt(
             order,
             self._hash_seed,
@@ -303,9 +320,16 @@ class EnginePool:
             passed=passed,
             slots=self.size.slots_per_process,
             checksums=tuple(checksums),
+            gaps=tuple(gaps),
+            keeps_part=order.is_intermediate and self._copier.is_able,
         )
         stop = partial(host.stop, order.attempt)
-        return EngineCall(host.attempt, msgspec.msgpack.encode(hosted), tuple(slices), stop)
+        is_shuffled = isinstance(work, MapWork) and work.partitions > 1
+        argument, is_replicated = (
+            msgspec.msgpack.encode(hosted),
+            hosted.keeps_part and not is_shuffled,
+        )
+        return EngineCall(host.attempt, argument, tuple(slices), stop, is_replicated)
 
     def _uploaded_slice(self, name: str, path: Path) -> Slice:
         """Return the slice of uploaded data that several attempts read. Raises UploadNeeded."""
@@ -345,6 +369,7 @@ class EnginePool:
 
     def _resend(self, task: Assignment, slices: Sequence[Slice], error: BaseException) -> None:
         """Send an attempt again whose call has failed, after a probe of the bytes that it reads."""
+        error.__traceback__ = None  # its frames would keep the bytes of the call in the engine
         if task.stopped:
             return
         resends = self._resends.setdefault(names.of_job(task.order.attempt.job_id), Counter())
@@ -354,16 +379,32 @@ class EnginePool:
             return
         _log.info("%s is sent to the engine again: %r", task.order.shown_attempt, error)
         read = {id(piece.kept) for piece in slices}
-        doubted = {name: each for name, each in self._kept.items() if id(each.kept) in read}
+        doubted = {
+            name: each
+            for name, each in self._kept.items()
+            if id(each.kept) in read and not isinstance(each, StagePart)
+        }
+        parts = []
+        for gap in task.local.gaps:
+            if isinstance(part := self._kept.get(gap.name), StagePart):
+                self._copier.secure(part)
+                parts.append((gap.name, part))
         try:
             probe(self._engine, doubted.values())
         except Exception as refusal:  # noqa: BLE001  an engine can raise anything
             self._failed(task, refusal)
         else:
-            self._await_probes(task, [*doubted.items()])
+            self._await_probes(task, [*doubted.items(), *parts])
+
+    def _repair_parts(self) -> None:
+        """Make the missing copies of all parts."""
+        for each in self._kept.values():
+            if isinstance(each, StagePart):
+                self._copier.secure(each)
 
     def _await_probes(self, task: Assignment, doubted: list[tuple[str, KeptBytes]]) -> None:
-        """Forget the bytes whose probes fail. Queue the task when all probes have ended."""
+        """Forget the bytes whose probes fail. Queue the task when all probes have ended, unless
+        it needs a part that is lost."""
         while doubted:
             name, each = doubted[-1]
             assert each.probe is not None
@@ -371,13 +412,17 @@ class EnginePool:
                 go_on = partial(self._await_probes, task, doubted)
                 each.probe.add_done_callback(partial(self._queue_event, go_on))
                 return
-            is_lost = each.probe.cancelled() or each.probe.exception() is not None
-            if is_lost and self._kept.get(name) is each:
+            error = CancelledError() if each.probe.cancelled() else each.probe.exception()
+            if isinstance(each, StagePart):
+                if isinstance(error, BlockMissingError):
+                    self._report(task, part_lost(task.order), None)
+                    return
+            elif error is not None and self._kept.get(name) is each:
                 del self._kept[name]
             doubted.pop()
         self._batch.append(task)
 
-    def _queue_event(self, event: Callable[[], None], future: Future[Returned]) -> None:
+    def _queue_event(self, event: Callable[[], None], future: Future[Any]) -> None:
         self._events.put(event)
 
     def _ended(
@@ -391,17 +436,43 @@ class EnginePool:
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._resend(task, call.slices, error)
             return
-        outcome, output = hosted.outcome, None
+        outcome = hosted.outcome
         self._sites.note(hosted.site)
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
             search = SiteSearch(self._engine, self._sites, call, hosted)
             self._follow(task, call, search.future, is_search=True)
             return
+        if hosted.part_bytes:
+            name = names.result(task.order.attempt)
+            self._kept[name] = part = StagePart(returned.kept, hosted.part_bytes, hosted.checksums)
+            secured = partial(self._secured, task, hosted, name)
+            self._copier.secure(part).add_done_callback(
+                lambda done: self._events.put(partial(secured, done))
+            )
+            return
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             name = names.map_output(task.order.attempt)
             self._kept[name] = KeptBytes(returned.kept, outcome.sizes, hosted.checksums)
-            outcome = msgspec.structs.replace(outcome, name=name)
-        elif hosted.result is not None:
+            hosted = replace(hosted, outcome=replace(outcome, name=name))
+        self._deliver(task, hosted)
+
+    def _secured(
+        self, task: Assignment, hosted: host.HostedOutcome, name: str, future: Future[None]
+    ) -> None:
+        """Report an attempt whose part has its second copy, or send it again."""
+        try:
+            future.result()
+        except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
+            self._kept.pop(name, None)
+            self._resend(task, (), error)
+            return
+        if not task.stopped:
+            self._deliver(task, replace(hosted, outcome=with_part_named(hosted.outcome, name)))
+
+    def _deliver(self, task: Assignment, hosted: host.HostedOutcome) -> None:
+        """Hand the node all that an attempt has sent."""
+        output = None
+        if hosted.result is not None:
             output = task.delivery(self._scratch)
             output.write_bytes(hosted.result)
         if hosted.bad_records:
@@ -410,7 +481,7 @@ class EnginePool:
             task.made_entry(BAD_RECORDS_FILE, path)
         if hosted.lines:
             task.wrote(hosted.lines)
-        self._report(task, outcome, output)
+        self._report(task, hosted.outcome, output)
 
     def _failed(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import threading
+import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from unittest import mock
@@ -12,13 +14,36 @@ from unittest import mock
 import psutil
 from engines_here import end_java, need, need_ray
 
+WAIT_S = 240
+
+
+def wait_until(condition):
+    until_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < until_s
+        threading.Event().wait(0.02)
+
+
+def meet(server, folder, count):
+    """Start a job that ends only if so many of its maps run at the same time."""
+
+    def wait_for_others(number, item):
+        (folder / str(os.getpid())).touch()
+        while len(os.listdir(folder)) < count:
+            threading.Event().wait(0.02)
+        return [(0, 1)]
+
+    return server.startup(range(200), wait_for_others, lambda key, ones: sum(ones))
+
 
 class Changing(NamedTuple):
-    """``kill_worker`` kills the first that was added."""
+    """``kill_worker`` kills the first that was added. ``count_kept`` counts the results that
+    the engine keeps."""
 
     target: Any
     add_worker: Callable[[], Any]
     kill_worker: Callable[[], Any]
+    count_kept: Callable[[], int]
 
 
 def dask_cluster(**how):
@@ -35,6 +60,7 @@ def changing_dask():
             cluster,
             lambda: cluster.scale(len(cluster.worker_spec) + 1),
             lambda: psutil.Process(cluster.workers[0].pid).kill(),
+            lambda: len(cluster.scheduler.tasks),
         )
 
 
@@ -52,9 +78,14 @@ def changing_ray():
     def add_node():
         nodes.append(cluster.add_node(num_cpus=1, wait=False, **small))
 
+    def count_references():
+        return len(ray._private.worker.global_worker.core_worker.get_all_reference_counts())
+
     try:
         ray.init(cluster.address, log_to_driver=False)
-        yield Changing(ray, add_node, lambda: cluster.remove_node(nodes[0], False))
+        yield Changing(
+            ray, add_node, lambda: cluster.remove_node(nodes[0], False), count_references
+        )
     finally:
         ray.shutdown()
         cluster.shutdown()
@@ -98,7 +129,10 @@ def changing_spark():
             executors = [child for child in driver.children() if child.name() == "java"]
             min(executors, key=psutil.Process.create_time).kill()
 
-        yield Changing(session, lambda: None, kill_executor)
+        java = session.sparkContext._jsc
+        yield Changing(
+            session, lambda: None, kill_executor, lambda: java.getPersistentRDDs().size()
+        )
 
 
 CHANGING = {"dask": changing_dask, "spark": changing_spark, "ray": changing_ray}

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from changing_engines import CHANGING, dask_cluster, spark_session
+from changing_engines import CHANGING, WAIT_S, dask_cluster, meet, spark_session, wait_until
 from engines_here import Threads
 
 from map_reduce import ServerInterface
@@ -17,7 +16,6 @@ from map_reduce.engines.opening import resolve_engine
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.util.scratch import remove_abandoned
 
-WAIT_S = 240
 RECORDS = 600
 
 
@@ -27,13 +25,6 @@ def _surroundings(monkeypatch):
     monkeypatch.setattr(size, "POLL_S", 0.05)
     yield
     remove_abandoned()  # killed workers leave their folders
-
-
-def wait_until(condition):
-    until_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < until_s
-        threading.Event().wait(0.02)
 
 
 def start_large_job(server, reducing=lambda: None):
@@ -51,18 +42,6 @@ def start_large_job(server, reducing=lambda: None):
 
 
 EXPECTED = {key: [*range(key, RECORDS, 7)] for key in range(7)}
-
-
-def meet(server, folder, count):
-    """Start a job that ends only if so many of its maps run at the same time."""
-
-    def wait_for_others(number, item):
-        (folder / str(os.getpid())).touch()
-        while len(os.listdir(folder)) < count:
-            threading.Event().wait(0.02)
-        return [(0, 1)]
-
-    return server.startup(range(200), wait_for_others, lambda key, ones: sum(ones))
 
 
 @pytest.mark.engines
