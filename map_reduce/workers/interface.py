@@ -17,6 +17,7 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
     AttemptId,
     CheckWork,
+    CountWork,
     MapWork,
     Outcome,
     Rest,
@@ -122,7 +123,7 @@ class Assignment(msgspec.Struct, eq=False):
 
     def __post_init__(self) -> None:
         job_id = self.order.attempt.job_id
-        if isinstance(self.order.work, CheckWork | SampleWork):
+        if isinstance(self.order.work, CheckWork | SampleWork | CountWork):
             self.is_check, job_id = True, names.checked_job(job_id)
         functions = self.order.functions
         limits = self.order.rules.workers_per_node, self.order.rules.gpus_per_worker
@@ -131,7 +132,10 @@ class Assignment(msgspec.Struct, eq=False):
     @property
     def is_last(self) -> bool:
         """Whether its process must run nothing afterwards. A sample is mapped by the job's
-        functions, which may have kept data about it."""
+        functions, which may have kept data about it. A count has its own copy of large functions,
+        whose arrays the job's tasks could not share."""
+        if isinstance(self.order.work, CountWork):
+            return self.order.functions.ref is not None
         return isinstance(self.order.work, SampleWork)
 
     @property
