@@ -415,6 +415,7 @@ class EnginePool:
             error = CancelledError() if each.probe.cancelled() else each.probe.exception()
             if isinstance(each, StagePart):
                 if isinstance(error, BlockMissingError):
+                    doubted.clear()  # the probes refer to this list
                     self._report(task, part_lost(task.order), None)
                     return
             elif error is not None and self._kept.get(name) is each:
