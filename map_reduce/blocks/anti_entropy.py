@@ -85,12 +85,15 @@ class ArcPlan(NamedTuple):
         fetches: the blocks that the owner lacks.
         sends: the blocks that others lack and the owner has or will fetch.
         problems: why members could not be asked; empty means that the plan is complete.
+        inquiries: for members that are not offered some intermediate blocks, one of each job. Such
+            a member can be the only one that knows of the job's deletion.
     """
 
     tell: tuple[tuple[Member, EndedJob], ...]
     fetches: tuple[PlannedFetch, ...]
     sends: tuple[PlannedSend, ...]
     problems: tuple[str, ...]
+    inquiries: tuple[tuple[Member, tuple[BlockRef, ...]], ...] = ()
 
 
 def plan_arc(
@@ -159,7 +162,13 @@ def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
     for ref, members in lacking.items():
         holders = 1 + peers - len(members)
         sends += plan_sends(ref, members, wanted - holders)
-    return plan._replace(fetches=fetches, sends=tuple(sends))
+    offered = {(send.ref, send.peer) for send in sends}
+    withheld: dict[Member, dict[str, BlockRef]] = {}
+    for ref, peer, _ in plan.sends:
+        if (ref, peer) not in offered:
+            withheld.setdefault(peer, {})[names.job_of(ref.name)] = ref
+    inquiries = tuple((peer, tuple(by_job.values())) for peer, by_job in withheld.items())
+    return plan._replace(fetches=fetches, sends=tuple(sends), inquiries=inquiries)
 
 
 class ArcDifference(NamedTuple):

@@ -128,7 +128,9 @@ def answer_missing(
     return MissingBlocks(tuple(missing), tuple(different), tuple(marked), ended)
 
 
-def query_missing(peer: Member, refs: Sequence[BlockRef]) -> Procedure[MissingReport]:
+def query_missing(
+    peer: Member, refs: Sequence[BlockRef], *, is_offer: bool = True
+) -> Procedure[MissingReport]:
     """Ask the peer which of ``refs`` it lacks.
 
     Raises:
@@ -140,7 +142,7 @@ def query_missing(peer: Member, refs: Sequence[BlockRef]) -> Procedure[MissingRe
     ended: dict[EndedJob, None] = {}
     for first in range(0, len(refs), ASKED_MAX):
         batch = refs[first : first + ASKED_MAX]
-        reply: Message = yield Ask(peer, WhichMissing(tuple(batch)))
+        reply: Message = yield Ask(peer, WhichMissing(tuple(batch), is_offer))
         if not isinstance(reply, MissingBlocks):
             raise Refused(f"{peer} did not say which blocks it has: {reply}")
         numbers = (*reply.missing, *reply.different, *reply.surplus)

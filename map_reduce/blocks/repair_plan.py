@@ -143,7 +143,7 @@ class RepairPlanner:
         if isinstance(message, CompareArc):
             return answer_comparison(self._inventory, message)
         reply = answer_missing(self._inventory, self.deletions, self._surplus, message)
-        if reply.missing:
+        if reply.missing and message.is_offer:
             self._schedule.soon(self._now_s())  # the peer is about to send them
         return reply
 
@@ -191,6 +191,8 @@ class RepairPlanner:
         for peer, job in plan.tell:
             notice = request(Ask(peer, EndJob(job.job_id, job.blocks)), Done)
             yield from _collect_problem(problems, notice)
+        for peer, refs in plan.inquiries:
+            yield from _collect_problem(problems, self._learn_deletions(peer, refs))
         silent: set[Member] = set()
         for ref, sources in plan.fetches:
             fetching = fetch(ref, sources, silent, piece_bytes=self._piece_bytes)
@@ -225,6 +227,11 @@ class RepairPlanner:
         return plan_strays(
             self.me, self._inventory, self.deletions, self._surplus, replicas=self._replicas
         )
+
+    def _learn_deletions(self, peer: Member, refs: Sequence[BlockRef]) -> BlockProcedure[None]:
+        for job in (yield from query_missing(peer, refs, is_offer=False)).ended:
+            yield from self._end(job)
+            self._schedule.soon(self._now_s())  # to tell the holders
 
     def _end(self, job: EndedJob) -> BlockProcedure[None]:
         self.ended(job)

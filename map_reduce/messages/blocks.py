@@ -141,6 +141,7 @@ class WhichMissing(NodeRequest, frozen=True):
     """Ask which of these blocks a node does not hold completely. -> MissingBlocks"""
 
     refs: tuple[BlockRef, ...]
+    is_offer: bool = True  # False: the sender only asks whether their jobs were deleted
 
 
 class EndedJob(msgspec.Struct, frozen=True, array_like=True):

@@ -60,6 +60,6 @@ def test_repair_makes_only_the_copies_that_are_missing():
         sends = tuple(PlannedSend(REF, peer) for peer in LINE[1:5] if peer not in sources)
         return _limit_intermediate(ArcPlan((), (PlannedFetch(REF, sources),), sends, ()), 4, 3)
 
-    assert plan(*LINE[2:5]) == ArcPlan((), (), (), ())
+    assert plan(*LINE[2:5]) == ArcPlan((), (), (), (), ((LINE[1], (REF,)),))
     assert plan(*LINE[3:5]).sends == ()
     assert plan(LINE[4]).sends == (PlannedSend(REF, LINE[1], (LINE[2], LINE[3])),)

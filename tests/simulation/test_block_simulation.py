@@ -29,7 +29,7 @@ LATE = {"leave-without-hand-over", "keep-unchecked"}
 
 
 @pytest.mark.parametrize(
-    "seed", [269, 10106, 10703, 100244, 101220, 102592, 103752, 104012, 200555]
+    "seed", [147, 269, 10106, 10703, 100244, 101220, 102592, 103752, 104012, 200555]
 )
 def test_regression_seeds_pass(seed, capsys):
     assert main(["--seed", str(seed)]) == 0, capsys.readouterr().out
