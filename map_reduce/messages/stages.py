@@ -47,6 +47,9 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
             0: tasks are never divided.
         calls: set if its first operation has a concurrency, a rate or retries. It then has one
             input, the output of an earlier stage, and shuffles nothing.
+        joined_bytes: small parts of an earlier stage are joined into splits of up to this size.
+        reduces_quickly: whether its reduce calls no function of the user, so that few bytes need
+            only few tasks.
     """
 
     name: str
@@ -57,6 +60,8 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
     reverses: bool = False
     records_at_a_time: Count = 1
     calls: CallLimits | None = None
+    joined_bytes: Count = 0
+    reduces_quickly: bool = False
 
 
 class StagePlan(msgspec.Struct, frozen=True, array_like=True):

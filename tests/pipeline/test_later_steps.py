@@ -126,3 +126,10 @@ def test_rows_and_bytes_are_sorted_and_joined_as_they_are(read, reverse):
     assert read(items).sort(len, reverse).map(repr).collect() == [*map(repr, ordered)]
     pairs = read(items).join(read(items), len, "outer").sort(lambda pair: len(pair[0]), reverse)
     assert pairs.collect() == [*zip(ordered, ordered, strict=True)]
+
+
+def test_few_stored_items_take_few_tasks(read):
+    few = read(range(20_000)).filter(lambda n: n % 100 == 0).map(lambda n: f"{n:0200}")
+    items, (_, shuffle) = run(few.sort())
+    assert len(items) == 200
+    assert shuffle.tasks_total == 2

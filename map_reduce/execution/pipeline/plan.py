@@ -20,10 +20,10 @@ from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput
+from map_reduce.reducers import Reducer
 
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
-    from map_reduce.reducers import Reducer
 
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
 """How the key of an item is found: a function, a column, several columns, or the item itself."""
@@ -37,6 +37,9 @@ KnownColumns = tuple[tuple[Any, ...] | None, ...]
 the side cannot be missing."""
 
 UNLABELLED = StepLabel(-1, "")
+
+JOINED_BYTES = 128 << 10
+"""A task for fewer stored bytes costs more than their items do. Slow tasks are divided again."""
 
 
 class ItemOperation(msgspec.Struct, frozen=True, kw_only=True):
@@ -314,10 +317,19 @@ class WritePartitions(WriteFiles, frozen=True):
 class Shuffle(StageOutput, frozen=True):
     """Groups (key, value) pairs by their keys."""
 
+    @property
+    def calls_functions(self) -> bool:
+        """Whether its reduce calls a function of the user."""
+        return False
+
 
 class ReduceGroups(Shuffle, frozen=True):
     reduce: Callable[[Any, Any], Any]
     combine: Callable[[Any, Any], Any] | None
+
+    @property
+    def calls_functions(self) -> bool:
+        return not isinstance(self.reduce, Reducer) or self.reduce.calls_functions
 
 
 class CountGroups(Shuffle, frozen=True):
@@ -329,6 +341,10 @@ class CollectGroups(Shuffle, frozen=True):
     need not fit in memory."""
 
     operations: tuple[ItemOperation, ...] = ()
+
+    @property
+    def calls_functions(self) -> bool:
+        return bool(self.operations)
 
 
 class FirstOfGroups(Shuffle, frozen=True):
@@ -417,6 +433,8 @@ class PlannedStage(msgspec.Struct, frozen=True):
             reverses=isinstance(output, SortGroups) and output.reverse,
             records_at_a_time=self.batch_size if stores.limit is None else 0,
             calls=None if policy is None else CallLimits(policy.concurrency, policy.rate_per_s),
+            joined_bytes=JOINED_BYTES if policy is None and stores.limit is None else 0,
+            reduces_quickly=isinstance(output, Shuffle) and not output.calls_functions,
         )
 
 

@@ -236,7 +236,7 @@ class JobScheduler:
 
         on = limits.backups if spec.rules.backups is None else spec.rules.backups
         self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)
-        self.ledger.reduces_per_slot = 0 if on else REDUCE_TASKS_PER_SLOT
+        self.ledger.reduces_per_slot = 0 if on or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
         records = (
             sum(count_split_records(split) or 0 for split in spec.splits) if stage.calls else 0
         )

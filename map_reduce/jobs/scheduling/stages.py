@@ -141,6 +141,7 @@ class StageSequence:
             calls=stage.calls,
             label=self._label,
             is_intermediate=not self.is_last,
+            reduces_quickly=stage.reduces_quickly,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks
@@ -181,6 +182,10 @@ class StageSequence:
                 from map_reduce.jobs.scheduling import call_tasks, joined_splits
 
                 return tuple(joined_splits.join_splits(splits, call_tasks.JOINED_BYTES_MAX))
+            if stage.joined_bytes and self._spec.cache is None and len(splits) > 1:
+                from map_reduce.jobs.scheduling import joined_splits
+
+                return tuple(joined_splits.join_splits(splits, stage.joined_bytes))
             return splits
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)

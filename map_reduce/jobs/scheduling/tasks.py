@@ -64,6 +64,7 @@ class StageTasks(NamedTuple):
     calls: CallLimits | None = None
     label: int = 0
     is_intermediate: bool = False
+    reduces_quickly: bool = False
 
 
 NO_STAGE = StageTasks()
