@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+import json
+import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,9 +16,13 @@ pytest.importorskip("pyarrow")
 from loopback_only import loopback_only
 from store_servers import S3Server, nothing_kept, s3_server
 
-from map_reduce import Parquet, ServerInterface
+from map_reduce import Parquet, Pipeline, ServerInterface
+from map_reduce.client.history import replay
 from map_reduce.client.results.object_store import StoreDestination
-from map_reduce.errors import OutputError
+from map_reduce.errors import MapError, OutputError
+from map_reduce.messages import Storage
+from map_reduce.readers.storage import remote, uploads
+from map_reduce.shipping.functions import pickle_functions
 
 pytestmark = pytest.mark.long
 
@@ -66,3 +73,57 @@ def test_only_a_saved_single_file_is_overwritten(s3, server):
     s3.put("single/a.txt", b"mine")
     with pytest.raises(OutputError, match="save has not written it"):
         server.read(["third"]).save(address, **how)
+
+
+def wide_rows(server: ServerInterface, *values: Any) -> Any:
+    """Each value is the row of one task, whose file is large enough to be staged."""
+    tasks = functools.reduce(Pipeline.concat, (server.read([value]) for value in values))
+    return tasks.map(
+        lambda n: {"k": 1, "n": 1 / n if n < 1 else n, "text": os.urandom(50_000).hex()}
+    )
+
+
+def uploads_in(s3: S3Server) -> list[Any]:
+    return s3.files.call_s3("list_multipart_uploads", Bucket="books").get("Uploads", [])
+
+
+def test_the_script_uploads_only_the_staged_files_that_it_changes(s3, server, monkeypatch):
+    address, uploaded, upload = "s3://books/staged.parquet", [], uploads.upload
+    stale = f"staged.parquet/.staging-1-{'0' * 24}"
+    s3.put(f"{stale}/token", b"x")
+    s3.files.call_s3("create_multipart_upload", Bucket="books", Key=f"{stale}/file")
+
+    def upload_and_note(files: Any, path: Any, key: str, *rest: Any) -> Any:
+        uploaded.append(key)
+        return upload(files, path, key, *rest)
+
+    monkeypatch.setattr(uploads, "upload", upload_and_note)
+    options = {"partition_by": "k", "storage_options": s3.options}
+    saved = wide_rows(server, 0.5, 3).save(address, **options)
+    saved += wide_rows(server, 0.25).save(address, mode="append", **options)
+    keys = [name.removeprefix("s3://") for name in saved]
+    assert (uploaded, s3.files.find(address), uploads_in(s3)) == ([keys[1]], keys, [])
+    table = server.read(Parquet(address, storage_options=s3.options))
+    table.save(address, mode="overwrite", **options)
+    assert [row["n"] for row in table] == [2, 3, 4]
+
+
+def test_a_large_file_is_copied_in_pieces(s3, monkeypatch):
+    data = os.urandom(6 << 20)
+    store = remote.open_store(s3.put("large/old", data), Storage(options=json.dumps(s3.options)))
+    monkeypatch.setattr(uploads, "COPIED_PIECE_BYTES", 5 << 20)
+    pending = uploads.move(store, "books/large/old", "books/large/new", len(data), bool)
+    assert not s3.files.exists("books/large/new")
+    pending.commit()
+    assert s3.files.cat_file("books/large/new") == data
+
+
+def test_a_failed_run_leaves_no_files_and_no_credentials(s3, server, monkeypatch):
+    copies = []
+    monkeypatch.setattr(
+        replay, "store_functions", lambda _, job: copies.append(pickle_functions(job))
+    )
+    with pytest.raises(MapError):
+        wide_rows(server, 1, 0).save("s3://books/failed", storage_options=s3.options)
+    assert (s3.files.find("books/failed"), uploads_in(s3)) == ([], [])
+    assert [s3.options["secret"].encode() in copy for copy in copies] == [False]

@@ -41,7 +41,6 @@ class ReachableFile(NamedTuple):
     def fetch(self, path: Path) -> None:
         """Put the file at this path, without a copy if possible. Raises OutputError, OSError."""
         file = self.file
-        path.unlink()
         try:
             if is_address(file.folder):
                 _open_store(f"{file.folder}/{file.name}", self.storage).download(str(path))
@@ -69,6 +68,7 @@ class Outlines(dict[Path, ReachableFile]):
 
 
 def _take(source: Path, target: Path) -> None:
+    target.unlink()
     try:
         os.link(source, target)  # if the save fails, it can be repeated
     except OSError as error:

@@ -1,0 +1,92 @@
+"""Nodes write the files of ``save`` into a shared folder, also if a node or the script goes."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from waiting import eventually
+
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.execution.pipeline import staging
+from map_reduce.testing import ChaosCluster
+from map_reduce.testing.chaos_records import SETTINGS
+
+pytestmark = pytest.mark.long
+
+WAIT_S = 120
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ChaosCluster(3, settings=SETTINGS) as ring:
+        yield ring
+
+
+@pytest.fixture
+def server(cluster):
+    with cluster.server() as client:
+        yield client
+
+
+def bytes_written():
+    return int(Path("/proc/self/io").read_text().split()[3])
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="only Linux counts the bytes")
+def test_the_script_writes_next_to_nothing_of_a_sort(server, tmp_path):
+    lines = [os.urandom(500).hex() + "\n" for _ in range(8000)]
+    (source := tmp_path / "lines.txt").write_text("".join(lines))
+    server.read(["b", "a"]).sort().save(tmp_path / "imports")  # Python writes its caches
+    before = bytes_written()
+    saved = server.read(source).sort().save(tmp_path / "sorted", "lines")
+    assert bytes_written() - before < source.stat().st_size / 100
+    assert "".join(map(Path.read_text, saved)) == "".join(sorted(lines))
+
+
+def test_another_handle_publishes_the_files_of_an_interrupted_save(server, tmp_path, monkeypatch):
+    started = []
+
+    def interrupt(handle, *_, **__):
+        started.append(handle.id)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PipelineHandle, "save", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            server.read(["a"]).map(lambda a: {"x": a * 100_000}).save(tmp_path, "csv", header=False)
+    handle = server.attach(*started)
+    handle.wait(WAIT_S)
+    assert len([*tmp_path.glob(".staging-*/*")]) == 2
+    [path] = handle.save(tmp_path)
+    assert path.read_text().split() == ["x", "a" * 100_000]
+    assert [*tmp_path.iterdir()] == [path]
+
+
+@pytest.mark.real_time("nodes notice a death by real timeouts")
+def test_the_file_of_a_killed_node_is_not_published(cluster, server, tmp_path):
+    out, gate = tmp_path / "out", tmp_path / "open"
+
+    def widen(letter):
+        put = staging._FolderPlace.put
+
+        def put_and_wait(*arguments):
+            put(*arguments)
+            eventually(gate.exists, WAIT_S)
+
+        staging._FolderPlace.put = put_and_wait  # in the worker
+        return letter * 100_000
+
+    a, b, c = (server.read([letter]) for letter in "abc")
+    with ThreadPoolExecutor(1) as thread:
+        saving = thread.submit(a.concat(b).concat(c).map(widen).save, out, "lines")
+        try:
+            eventually(lambda: len([*out.glob(".staging-*/*")]) >= 4, WAIT_S)
+            cluster.kill(cluster.running[-1])
+        finally:
+            gate.touch()
+        saved = saving.result(WAIT_S)
+    assert [path.read_text() for path in saved] == [letter * 100_000 + "\n" for letter in "abc"]
+    assert sorted(out.iterdir()) == saved
