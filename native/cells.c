@@ -156,57 +156,77 @@ encode(Cells *cells, const Cell *cell)
     return ROW_ADDED;
 }
 
-static inline RowEnd
-append(Cells *cells, Row row)
+/* Where the values of the next row go. NULL: an exception. */
+static inline Row *
+next_rows(Cells *cells)
 {
-    if (reserve(&cells->rows, &cells->row_room, cells->row_count + 1, sizeof(Row)) < 0) {
-        return ROW_FAILED;
+    int failed = reserve(&cells->rows, &cells->row_room, cells->row_count + (size_t)cells->width, sizeof(Row)) < 0;
+    return failed ? NULL : cells->rows + cells->row_count;
+}
+
+static inline RowEnd
+put_cell(Cells *cells, const Cell *cell, Row *row)
+{
+    RowEnd end = ROW_ADDED;
+    Cell value = {.kind = cell->kind, .bits = cell->bits};
+    if (cell->kind == CELL_TEXT && cells->is_number) {
+        end = parse_marked_number(cell->text, cell->text + cell->length, cells->is_number, &value);
     }
-    cells->rows[cells->row_count++] = row;
-    return ROW_ADDED;
+    else if (cell->kind == CELL_TEXT) {
+        value.bits = cells->word_count;
+        end = encode(cells, cell);
+    }
+    else if (cell->kind == CELL_NULL && cells->is_number) {
+        end = ROW_NOT_PLAIN;
+    }
+    *row = (Row){.bits = value.bits, .kind = (uint8_t)value.kind};
+    return end;
 }
 
 RowEnd
 add_row(Cells *cells, const Cell *wanted)
 {
+    Row *rows = next_rows(cells);
+    if (rows == NULL) {
+        return ROW_FAILED;
+    }
     RowEnd end = ROW_ADDED;
-    Cell value = {.kind = CELL_INT, .bits = 1};
-    if (cells->fields > cells->keys) {
-        const Cell *cell = &wanted[cells->keys];
-        value.kind = cell->kind;
-        value.bits = cell->bits;
-        if (cell->kind == CELL_TEXT && cells->is_number) {
-            end = parse_marked_number(cell->text, cell->text + cell->length, cells->is_number, &value);
-        }
-        else if (cell->kind == CELL_TEXT) {
-            value.bits = cells->word_count;
-            end = encode(cells, cell);
-        }
-        else if (cell->kind == CELL_NULL && cells->is_number) {
-            end = ROW_NOT_PLAIN;
-        }
+    *rows = (Row){.bits = 1, .kind = CELL_INT};
+    for (int field = cells->keys; field < cells->fields && end == ROW_ADDED; field++) {
+        end = put_cell(cells, &wanted[field], &rows[field - cells->keys]);
     }
     size_t key_at = cells->word_count;
     for (int key = 0; key < cells->keys && end == ROW_ADDED; key++) {
         int is_nan = wanted[key].kind == CELL_FLOAT && isnan(float_of(wanted[key].bits));
         end = is_nan ? ROW_NOT_PLAIN : encode(cells, &wanted[key]);
     }
-    Row row = {value.bits, (uint32_t)key_at, (uint32_t)(cells->word_count - key_at), (uint8_t)value.kind};
-    return end == ROW_ADDED ? append(cells, row) : end;
+    if (cells->keys == 0 && end == ROW_ADDED) {
+        end = encode(cells, &(Cell){.kind = CELL_NULL});
+    }
+    rows->key_at = (uint32_t)key_at;
+    rows->key_words = (uint32_t)(cells->word_count - key_at);
+    cells->row_count += end == ROW_ADDED ? (size_t)cells->width : 0;
+    return end;
 }
 
 RowEnd
 add_empty_row(Cells *cells)
 {
-    return append(cells, (Row){0});
+    Row *rows = next_rows(cells);
+    if (rows == NULL) {
+        return ROW_FAILED;
+    }
+    *rows = (Row){0};
+    cells->row_count += (size_t)cells->width;
+    return ROW_ADDED;
 }
 
 Cells *
 new_cells(PyObject *module, PyObject *fields, int keys, int is_number)
 {
     Py_ssize_t count = PyTuple_GET_SIZE(fields);
-    if (count > FIELDS_MAX || keys < 1 || keys > count || keys + 1 < count) {
-        PyErr_SetString(PyExc_ValueError, "the fields are some keys and at most one value");
+    if (count > FIELDS_MAX || count < 1 || keys < 0 || keys > count) {
+        PyErr_SetString(PyExc_ValueError, "the fields are keys and then values, at least one and not too many");
         return NULL;
     }
     PyTypeObject *type = (PyTypeObject *)PyObject_GetAttrString(module, "Cells");
@@ -215,6 +235,7 @@ new_cells(PyObject *module, PyObject *fields, int keys, int is_number)
     if (cells != NULL) {
         cells->fields = (int)count;
         cells->keys = keys;
+        cells->width = Py_MAX(1, (int)count - keys);
         cells->is_number = is_number;
     }
     return cells;
@@ -263,7 +284,7 @@ cells_dealloc(Cells *cells)
 static Py_ssize_t
 cells_length(Cells *cells)
 {
-    return (Py_ssize_t)cells->row_count;
+    return (Py_ssize_t)cells->row_count / cells->width;
 }
 
 static PyType_Slot slots[] = {{Py_tp_dealloc, cells_dealloc}, {Py_sq_length, cells_length}, {0, NULL}};

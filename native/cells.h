@@ -23,6 +23,8 @@ enum {
     CELL_NULL,
     CELL_BOOL,
     CELL_CODED = 8,
+    CELL_DATE = CELL_CODED, /* days since 1970 */
+    CELL_SECONDS,           /* a datetime, in seconds since then */
     CELL_DECIMAL = 128, /* plus the number of decimal places; the int counts units of the last place */
     CELL_KINDS = 256,
 };
@@ -45,6 +47,7 @@ typedef struct {
     Unescape unescape; /* NULL: the text has no escapes */
 } Cell;
 
+/* A row has one of these for each of its values. */
 typedef struct {
     uint64_t bits;              /* of the value; for a text, its position in the words */
     uint32_t key_at, key_words; /* no words: the row gives no pair */
@@ -57,7 +60,8 @@ typedef struct {
     uint64_t *words;
     size_t row_count, row_room, word_count, word_room;
     int fields, keys; /* how many cells of a row are wanted, and how many of them make the key */
-    int is_number;    /* 0, or which numbers the value can be */
+    int width;        /* how many values a row has; row_count counts each */
+    int is_number;    /* 0, or which numbers the values can be */
 } Cells;
 
 /* The outcome of adding a row. ROW_FAILED: an exception. */
@@ -101,8 +105,8 @@ reserve(void *array, size_t *room, size_t count, size_t item_bytes)
     return count <= *room ? 0 : grow_array(array, room, count, item_bytes);
 }
 
-/* Empty cells for the tuple of ``fields``, of which the first ``keys`` make the key; one more is the value. Without
- * it, the value is 1. NULL: an exception. */
+/* Empty cells for the tuple of ``fields``, of which the first ``keys`` make the key; the others are values. Without
+ * values, there is the value 1. Without keys, the key is None. NULL: an exception. */
 Cells *new_cells(PyObject *module, PyObject *fields, int keys, int is_number);
 
 /* Add a row with its wanted cells. */

@@ -2,7 +2,8 @@
  *
  * add() numbers each key and each text, and appends the value to a log, unboxed. The other methods return a list
  * with an item for each key, such as its sum or its largest values. For them, a counting sort orders the log by key,
- * so that the values of a key are neighbours and keep their order.
+ * so that the values of a key are neighbours and keep their order. If rows have several values, choose() says which
+ * of them these methods see.
  *
  * These methods know no rule of a reducer for unusual values. If a key has some, they return all its values.
  */
@@ -35,7 +36,10 @@ typedef struct {
     int counts;          /* each value is 1 */
     int is_busy;         /* a method that can run Python code is using the arrays */
     Numbering keys, texts;
-    Value *log;
+    int width;           /* how many values a row has */
+    int chosen;          /* the one that is sorted */
+    int skips_nulls;     /* whether sorting leaves them out */
+    Value *log;          /* row after row */
     size_t rows, room;
     Value *sorted;       /* NULL until it is needed */
     uint32_t *ends;      /* where the values of each key end there */
@@ -53,18 +57,24 @@ typedef struct {
 } Group;
 
 static void
+forget_order(ColumnGroups *groups)
+{
+    PyMem_RawFree(groups->sorted);
+    PyMem_RawFree(groups->ends);
+    groups->sorted = NULL;
+    groups->ends = NULL;
+}
+
+static void
 forget_results(ColumnGroups *groups)
 {
     for (size_t at = 0; at < groups->string_count; at++) {
         Py_XDECREF(groups->strings[at]);
     }
     PyMem_RawFree(groups->strings);
-    PyMem_RawFree(groups->sorted);
-    PyMem_RawFree(groups->ends);
     groups->strings = NULL;
-    groups->sorted = NULL;
-    groups->ends = NULL;
     groups->string_count = 0;
+    forget_order(groups);
 }
 
 static int
@@ -80,23 +90,33 @@ is_idle(const ColumnGroups *groups)
 static inline int
 log_row(ColumnGroups *groups, const Cells *cells, const Row *row, uint32_t hash)
 {
-    Value value = {.bits = groups->counts ? 1 : row->bits, .kind = groups->counts ? CELL_INT : row->kind};
-    if (value.kind == CELL_TEXT) {
-        const uint64_t *text = cells->words + row->bits;
-        size_t count = encoded_words(*text);
-        int64_t number = number_of(&groups->texts, text, count, hash_words(groups->seeds, text, count));
-        if (number < 0) {
-            return -1;
-        }
-        value.bits = (uint64_t)number;
-    }
     int64_t key = number_of(&groups->keys, cells->words + row->key_at, row->key_words, hash);
     if (key < 0) {
         return -1;
     }
-    value.key = (uint32_t)key;
-    groups->log[groups->rows++] = value;
+    Value *logged = groups->log + groups->rows * (size_t)groups->width;
+    for (const Row *end = row + groups->width; row < end; row++) {
+        Value value = {.bits = groups->counts ? 1 : row->bits, .kind = groups->counts ? CELL_INT : row->kind};
+        if (value.kind == CELL_TEXT) {
+            const uint64_t *text = cells->words + row->bits;
+            size_t count = encoded_words(*text);
+            int64_t number = number_of(&groups->texts, text, count, hash_words(groups->seeds, text, count));
+            if (number < 0) {
+                return -1;
+            }
+            value.bits = (uint64_t)number;
+        }
+        value.key = (uint32_t)key;
+        *logged++ = value;
+    }
+    groups->rows++;
     return 0;
+}
+
+static inline Value
+chosen_value(const ColumnGroups *groups, size_t row)
+{
+    return groups->log[row * (size_t)groups->width + (size_t)groups->chosen];
 }
 
 static PyObject *
@@ -108,26 +128,28 @@ groups_add(ColumnGroups *groups, PyObject *args)
         !is_cells(PyType_GetModule(Py_TYPE(groups)), (PyObject *)cells)) {
         return NULL;
     }
-    if (start < 0 || end < start || (size_t)end > cells->row_count || cells->keys != Py_MAX(1, groups->tuple_length) ||
+    Py_ssize_t width = groups->width;
+    if (start < 0 || end < start || cells->width != width || end > (Py_ssize_t)cells->row_count / width ||
+        Py_MAX(1, cells->keys) != Py_MAX(1, groups->tuple_length) ||
         groups->rows + (size_t)(end - start) > ROWS_MAX) {
         PyErr_SetString(PyExc_ValueError, "the rows do not fit these groups");
         return NULL;
     }
     forget_results(groups);
-    if (reserve(&groups->log, &groups->room, groups->rows + (size_t)(end - start), sizeof(Value)) < 0) {
+    if (reserve(&groups->log, &groups->room, groups->rows + (size_t)(end - start), (size_t)width * sizeof(Value)) < 0) {
         return NULL;
     }
     for (; start < end; start += HASHED_AT_A_TIME) {
-        const Row *rows = cells->rows + start;
+        const Row *rows = cells->rows + start * width;
         Py_ssize_t count = Py_MIN(HASHED_AT_A_TIME, end - start);
         uint32_t hashes[HASHED_AT_A_TIME];
         for (Py_ssize_t at = 0; at < count; at++) {
-            const Row *row = &rows[at];
+            const Row *row = &rows[at * width];
             hashes[at] = row->key_words ? hash_words(groups->seeds, cells->words + row->key_at, row->key_words) : 0;
             prefetch_slot(&groups->keys, hashes[at]);
         }
         for (Py_ssize_t at = 0; at < count; at++) {
-            if (rows[at].key_words && log_row(groups, cells, &rows[at], hashes[at]) < 0) {
+            if (rows[at * width].key_words && log_row(groups, cells, &rows[at * width], hashes[at]) < 0) {
                 return NULL;
             }
         }
@@ -483,13 +505,17 @@ sort_log(ColumnGroups *groups)
         return -1;
     }
     for (size_t row = 0; row < groups->rows; row++) {
-        ends[groups->log[row].key + 1]++;
+        Value value = chosen_value(groups, row);
+        ends[value.key + 1] += value.kind != CELL_NULL || !groups->skips_nulls;
     }
     for (size_t key = 1; key < groups->keys.count; key++) {
         ends[key] += ends[key - 1];
     }
     for (size_t row = 0; row < groups->rows; row++) {
-        groups->sorted[ends[groups->log[row].key]++] = groups->log[row];
+        Value value = chosen_value(groups, row);
+        if (value.kind != CELL_NULL || !groups->skips_nulls) {
+            groups->sorted[ends[value.key]++] = value;
+        }
     }
     return 0;
 }
@@ -506,7 +532,7 @@ for_each_key(Group group, PyObject *(*make)(const Group *))
     for (size_t key = 0, start = 0; list != NULL && key < groups->keys.count; start = groups->ends[key++]) {
         group.values = groups->sorted + start;
         group.count = groups->ends[key] - start;
-        list = with_item(list, key, make(&group));
+        list = with_item(list, key, group.count || make == count_of ? make(&group) : PyList_New(0));
     }
     groups->is_busy = 0;
     return list;
@@ -568,9 +594,12 @@ groups_rows(ColumnGroups *groups, PyObject *args)
     groups->is_busy = 1;
     PyObject *own_keys = PyList_New((Py_ssize_t)count);
     for (size_t at = 0; own_keys != NULL && at < count; at++) {
-        own_keys = with_item(own_keys, at, Py_XNewRef(PyList_GetItem(keys, groups->log[(size_t)start + at].key)));
+        own_keys = with_item(own_keys, at, Py_XNewRef(PyList_GetItem(keys, chosen_value(groups, start + at).key)));
     }
-    PyObject *values = own_keys == NULL ? NULL : new_values(groups, count ? groups->log + start : NULL, count);
+    PyObject *values = own_keys == NULL ? NULL : PyList_New((Py_ssize_t)count);
+    for (size_t at = 0; values != NULL && at < count; at++) {
+        values = with_item(values, at, new_value(groups, chosen_value(groups, start + at)));
+    }
     groups->is_busy = 0;
     PyObject *result = values == NULL ? NULL : PyTuple_Pack(2, own_keys, values);
     Py_XDECREF(own_keys);
@@ -579,9 +608,28 @@ groups_rows(ColumnGroups *groups, PyObject *args)
 }
 
 static PyObject *
+groups_choose(ColumnGroups *groups, PyObject *args)
+{
+    int chosen, skips_nulls;
+    if (!PyArg_ParseTuple(args, "ip", &chosen, &skips_nulls) || !is_idle(groups)) {
+        return NULL;
+    }
+    if (chosen < 0 || chosen >= groups->width) {
+        PyErr_SetString(PyExc_ValueError, "the rows have no such value");
+        return NULL;
+    }
+    if (chosen != groups->chosen || skips_nulls != groups->skips_nulls) {
+        forget_order(groups);
+    }
+    groups->chosen = chosen;
+    groups->skips_nulls = skips_nulls;
+    Py_RETURN_NONE;
+}
+
+static PyObject *
 groups_held_bytes(ColumnGroups *groups, PyObject *Py_UNUSED(none))
 {
-    size_t log_bytes = 2 * groups->rows * sizeof(Value); /* with its sorted copy */
+    size_t log_bytes = ((size_t)groups->width + 1) * groups->rows * sizeof(Value); /* with the sorted values */
     return PyLong_FromSize_t(log_bytes + numbering_bytes(&groups->keys) + numbering_bytes(&groups->texts));
 }
 
@@ -615,13 +663,13 @@ groups_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
 {
     const char *seeds;
     Py_ssize_t seed_bytes;
-    int tuple_length, counts;
+    int tuple_length, counts, width = 1;
     PyObject *decode;
-    if (!PyArg_ParseTuple(args, "y#ipO", &seeds, &seed_bytes, &tuple_length, &counts, &decode)) {
+    if (!PyArg_ParseTuple(args, "y#ipO|i", &seeds, &seed_bytes, &tuple_length, &counts, &decode, &width)) {
         return NULL;
     }
-    if (seed_bytes != 2 * sizeof(uint64_t) || tuple_length < 0) {
-        PyErr_SetString(PyExc_ValueError, "the seeds have 16 bytes, and the length of keys is not negative");
+    if (seed_bytes != 2 * sizeof(uint64_t) || tuple_length < 0 || width < 1) {
+        PyErr_SetString(PyExc_ValueError, "the seeds have 16 bytes, keys have no negative length, and rows have a value");
         return NULL;
     }
     ColumnGroups *groups = (ColumnGroups *)type->tp_alloc(type, 0);
@@ -629,6 +677,7 @@ groups_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
         memcpy(groups->seeds, seeds, sizeof groups->seeds);
         groups->tuple_length = tuple_length;
         groups->counts = counts;
+        groups->width = width;
         groups->decode = Py_NewRef(decode);
     }
     return (PyObject *)groups;
@@ -651,7 +700,8 @@ static PyMethodDef methods[] = {
     METHOD(add, METH_VARARGS),   METHOD(best, METH_VARARGS),    METHOD(clear, METH_NOARGS),
     METHOD(counts, METH_NOARGS), METHOD(distinct, METH_NOARGS), METHOD(ends, METH_VARARGS),
     METHOD(keys, METH_NOARGS),   METHOD(rows, METH_VARARGS),    METHOD(held_bytes, METH_NOARGS),
-    METHOD(totals, METH_NOARGS), METHOD(values, METH_NOARGS),   {NULL, NULL, 0, NULL},
+    METHOD(totals, METH_NOARGS), METHOD(values, METH_NOARGS),   METHOD(choose, METH_VARARGS),
+    {NULL, NULL, 0, NULL},
 };
 
 static PyType_Slot slots[] = {

@@ -6,6 +6,7 @@
 #include "scan_text.h"
 
 #include "csv_cells.h"
+#include "typed_cells.h"
 #include "words.h"
 
 #define PARTS_MAX 4096 /* a row with more cells is not plain, unless only its first ones are needed */
@@ -14,6 +15,8 @@ typedef struct {
     Py_ssize_t positions[FIELDS_MAX];
     Py_ssize_t needed; /* how many parts of a line have to be found at most */
     CsvCell *parts;    /* of the current row */
+    const char *types; /* for each part, its type and its decimal mark (typed_cells.h) */
+    Py_ssize_t type_bytes;
 } Picker;
 
 /* -1: an exception. */
@@ -41,6 +44,32 @@ undouble_quotes(const char *text, Py_ssize_t length, char *out)
     return csv_unescape(&(CsvCell){text, length, 1}, out);
 }
 
+static inline Cell
+cell_of(const CsvCell *part)
+{
+    return text_cell(part->start, part->length, part->is_escaped ? undouble_quotes : NULL);
+}
+
+/* Add a row with typed parts. Those that are not wanted have to fit their types, too. */
+static inline RowEnd
+pick_typed(Cells *cells, const Picker *picker, Py_ssize_t count)
+{
+    Cell wanted[FIELDS_MAX];
+    int found = 0;
+    RowEnd end = 2 * count == picker->type_bytes ? ROW_ADDED : ROW_NOT_PLAIN;
+    for (Py_ssize_t position = 0; position < count && end == ROW_ADDED; position++) {
+        Cell cell = cell_of(&picker->parts[position]);
+        end = read_typed(&cell, picker->types[2 * position], picker->types[2 * position + 1]);
+        for (int field = 0; field < cells->fields; field++) {
+            if (picker->positions[field] == position) {
+                wanted[field] = cell;
+                found++;
+            }
+        }
+    }
+    return end != ROW_ADDED ? end : found < cells->fields ? ROW_NOT_PLAIN : add_row(cells, wanted);
+}
+
 /* Add the row that has ``count`` parts. */
 static inline RowEnd
 pick(Cells *cells, const Picker *picker, Py_ssize_t count)
@@ -52,8 +81,7 @@ pick(Cells *cells, const Picker *picker, Py_ssize_t count)
         if (position < 0 || position >= count || count > PARTS_MAX) {
             return ROW_NOT_PLAIN;
         }
-        const CsvCell *part = &picker->parts[position];
-        wanted[field] = text_cell(part->start, part->length, part->is_escaped ? undouble_quotes : NULL);
+        wanted[field] = cell_of(&picker->parts[position]);
     }
     return add_row(cells, wanted);
 }
@@ -179,11 +207,12 @@ scan_csv(PyObject *module, PyObject *args)
     Py_ssize_t start, width;
     int keys, is_number;
     CsvText text;
-    if (!PyArg_ParseTuple(args, "O!iicppnO!y*n", &PyTuple_Type, &fields, &keys, &is_number, &text.separator,
-                          &text.is_quoted, &text.skips_spaces, &width, &PyTuple_Type, &headers, &data, &start)) {
+    Picker picker = {0};
+    if (!PyArg_ParseTuple(args, "O!iicppnO!y*n|y#", &PyTuple_Type, &fields, &keys, &is_number, &text.separator,
+                          &text.is_quoted, &text.skips_spaces, &width, &PyTuple_Type, &headers, &data, &start,
+                          &picker.types, &picker.type_bytes)) {
         return NULL;
     }
-    Picker picker = {0};
     text.end = scan_end(&data, start);
     const char *at = text.at = text.end == NULL ? data.buf : (const char *)data.buf + start;
     Cells *cells = text.end == NULL ? NULL : new_cells(module, fields, keys, is_number);
@@ -191,7 +220,8 @@ scan_csv(PyObject *module, PyObject *args)
     while (ended == ROW_ADDED && at < text.end) {
         Py_ssize_t count = csv_next_row(&text, picker.parts, PARTS_MAX);
         int is_plain = count > 0 && (count == width || !width) && !is_like_header(picker.parts, count, headers);
-        ended = is_plain ? pick(cells, &picker, count) : ROW_NOT_PLAIN;
+        ended = !is_plain ? ROW_NOT_PLAIN : picker.type_bytes ? pick_typed(cells, &picker, count)
+                                                              : pick(cells, &picker, count);
         at = ended == ROW_ADDED ? text.at : at;
     }
     PyObject *result = scan_result(cells, ended, at - (const char *)data.buf);

@@ -10,10 +10,13 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from map_reduce.reducers import dicts, ready_made
+from map_reduce.reducers import dicts, figures, ready_made
 from map_reduce.reducers.decimal_runs import DecimalRun
 from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native_columns import CompiledGroups
+
+FEW_VALUES = 4
+"""So many are not worth a call of the combiner."""
 
 
 def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[list[Any]]:
@@ -37,6 +40,25 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
             shares = [_combine(part, keys, groups) for part in reducer.parts.values()]
             return [[dicts._DictPart(parts)] for parts in zip(*shares, strict=True)]
     return groups.values()
+
+
+def condense_figures(
+    reducer: figures.FiguresReducer, keys: list[Any], groups: CompiledGroups
+) -> list[Any]:
+    """Return one part for each key, if all figures combine."""
+    shares: list[list[list[Any]]] = [[] for _ in reducer.figures]
+    by_column = sorted(enumerate(reducer.figures), key=lambda one: one[1].position or 0)
+    for number, figure in by_column:  # the groups sort each chosen column anew
+        groups.choose(figure.position or 0, figure.skips_none)
+        if reducer.needs_check(number):
+            some = groups.rows(keys, 0, figures.CHECKED_VALUES_MAX)[1]
+            reducer.check_ranking(number, [value for value in some if value is not None])
+        condensed = condense(figure.reducer, keys, groups)
+        shares[number] = [
+            [figure.reducer.combine(key, own)] if len(own) > FEW_VALUES else own if count else []
+            for key, own, count in zip(keys, condensed, groups.counts(), strict=True)
+        ]
+    return [figures._FiguresPart(lists) for lists in zip(*shares, strict=True)]
 
 
 def _combine(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[Any]:

@@ -96,8 +96,8 @@ class FiguresReducer(Reducer):
         super().__init__("figures")
         self.figures = figures
         combining = [figure.combines for figure in figures]
-        self._merges_parts = all(combining)
-        self.combines = self._merges_parts or any(combining)
+        self.merges_parts = all(combining)
+        self.combines = self.merges_parts or any(combining)
         self._unchecked = [CHECKED_VALUES_MAX * figure.ranks for figure in figures]
         # The part of a mean also serves the sum of the same values.
         self._averaged = {figure.position for figure in figures if figure.reducer is MEAN}
@@ -121,7 +121,7 @@ class FiguresReducer(Reducer):
         has_only_rows = type(values) is list and kinds_of(values) == _ROWS
         results: dict[str, Any] = {}
         for number, name, position, skips_none, compute, checks in self._steps:
-            if not has_only_rows or (checks and self._unchecked[number] > 0):
+            if not has_only_rows or (checks and self.needs_check(number)):
                 own = self._values_for(number, values)
             elif position is None:
                 results[name] = len(values)
@@ -160,11 +160,16 @@ class FiguresReducer(Reducer):
                 own += [value for row in run if (value := row[position]) is not None]
             else:
                 own += [row[position] for row in run]
-        if self._unchecked[number] > 0 and len(own) > 1:
-            self._check_ranking(number, own)
+        if self.needs_check(number) and len(own) > 1:
+            self.check_ranking(number, own)
         return own
 
-    def _check_ranking(self, number: int, values: list[Any]) -> None:
+    def needs_check(self, number: int) -> bool:
+        """Whether :meth:`check_ranking` still wants values of this figure."""
+        return self._unchecked[number] > 0
+
+    def check_ranking(self, number: int, values: list[Any]) -> None:
+        """Warn if a figure ranks numerals as text."""
         figure, some = self.figures[number], text_traps.spread(values)
         self._unchecked[number] -= len(some)
         cells = (value for value in some if not isinstance(value, Part))
@@ -174,7 +179,7 @@ class FiguresReducer(Reducer):
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         if len(values) < ROWS_PER_PART_MIN and kinds_of(values) == _ROWS:
             return SeveralValues(values)
-        if self._merges_parts:
+        if self.merges_parts:
             return self._make_part(key, list(values))
         parts = SeveralValues()
         for kind, run in groupby(values, type):

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 
 class CompiledCells(Protocol):
-    """The key and the value of each of some rows."""
+    """The key and the values of each of some rows."""
 
     def __len__(self) -> int: ...
 
@@ -25,6 +25,10 @@ class CompiledGroups(Protocol):
 
     def add(self, cells: CompiledCells, start: int, end: int, /) -> None:
         """Add the rows from ``start`` up to ``end``."""
+
+    def choose(self, position: int, skips_none: bool, /) -> None:
+        """Let the other methods see this value of each row. If None is skipped, :meth:`rows` still
+        gives it, and a key without values has an empty list in place of any result but a count."""
 
     def keys(self) -> list[Any]:
         """Return the keys, in the order in which they came."""
@@ -67,7 +71,7 @@ class CompiledColumns(Protocol):
     """The functions of ``native/`` for columns.
 
     A scanner takes rows from ``start`` on, as long as they are plain. Its first arguments are the
-    wanted fields, how many of them make the key, and whether the one after these must be a number.
+    wanted fields, how many of them make the key, and whether those after these must be numbers.
     Text must be valid UTF-8.
     """
 
@@ -80,9 +84,10 @@ class CompiledColumns(Protocol):
     def scan_csv(
         self, indexes: tuple[int, ...], keys: int, numbers: int, separator: bytes,
         is_quoted: bool, skips_spaces: bool, width: int, headers: tuple[tuple[bytes, ...], ...],
-        data: bytes, start: int, /,
+        data: bytes, start: int, types: bytes = b"", /,
     ) -> Scanned:  # fmt: skip
-        """Scan rows of CSV that have ``width`` cells, or any number for 0, and are no headers."""
+        """Scan rows of CSV that have ``width`` cells, or any number for 0, and are no headers.
+        ``types`` has two characters for each column (``native/typed_cells.h``)."""
 
     def scan_json(
         self, names: tuple[bytes, ...], keys: int, numbers: int, data: bytes, start: int, /
@@ -95,8 +100,9 @@ class CompiledColumns(Protocol):
         """Scan arrays of Arrow, as ``readers/columns/arrow.py`` describes them."""
 
     def ColumnGroups(
-        self, seeds: bytes, tuple_length: int, counts: bool, decode: Callable[[int, int], Any], /
-    ) -> CompiledGroups:
+        self, seeds: bytes, tuple_length: int, counts: bool, decode: Callable[[int, int], Any],
+        width: int = 1, /,
+    ) -> CompiledGroups:  # fmt: skip
         """Return empty groups.
 
         Args:
@@ -104,4 +110,5 @@ class CompiledColumns(Protocol):
             tuple_length: of the keys; 0 if a key is a single cell.
             counts: whether each value is replaced by 1.
             decode: returns the value of a coded cell, given its kind and its int.
+            width: how many values a row has.
         """

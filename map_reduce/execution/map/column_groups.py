@@ -21,7 +21,7 @@ from map_reduce.execution.map.collectors.contract import Collector
 from map_reduce.execution.map.collectors.sums import SumDictCollector, SumTableCollector
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.maps import Fields
-from map_reduce.readers.columns.cells import ScannedRows, decode_cell
+from map_reduce.readers.columns.cells import FigureFields, ScannedRows, decode_cell
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.columns import condense
 from map_reduce.util.native import compiled, kinds_of
@@ -49,11 +49,16 @@ class ColumnGrouper:
         bound_bytes: how much memory the task can use.
     """
 
-    def __init__(self, fields: Fields, functions: LoadedFunctions, bound_bytes: int) -> None:
+    def __init__(
+        self, fields: Fields | FigureFields, functions: LoadedFunctions, bound_bytes: int
+    ) -> None:
         assert compiled is not None
         tuple_length = 0 if fields.is_single else len(fields.fields)
         counts = isinstance(functions.map, CountingMap)
-        self._groups = compiled.ColumnGroups(os.urandom(16), tuple_length, counts, decode_cell)
+        width = max(1, len(fields.all) - len(fields.fields))
+        self._groups = compiled.ColumnGroups(
+            os.urandom(16), tuple_length, counts, decode_cell, width
+        )
         self._reducer = _find_combining_reducer(functions)
         self._bytes_max = min(HELD_BYTES_MAX, bound_bytes // SHARE_OF_BOUND)
         self._is_probed = functions.combine is None
@@ -75,13 +80,23 @@ class ColumnGrouper:
         return chain.from_iterable(self._take_parts(collector))
 
     def _take_parts(self, collector: Collector) -> Iterator[Iterator[tuple[Any, Any]]]:
-        groups, keys = self._groups, self._groups.keys()
+        groups, keys = self._groups, self._get_keys()
         if (pairs := self._condense(keys, collector)) is not None:
             yield pairs
         else:
             for start in range(0, len(groups), ROWS_AT_A_TIME):
-                yield zip(*groups.rows(keys, start, ROWS_AT_A_TIME), strict=True)
+                yield self._get_rows(keys, start)
         groups.clear()
+
+    def _get_keys(self) -> list[Any]:
+        return self._groups.keys()
+
+    def _get_rows(self, keys: list[Any], start: int) -> Iterator[tuple[Any, Any]]:
+        return zip(*self._groups.rows(keys, start, ROWS_AT_A_TIME), strict=True)
+
+    def _can_condense(self, keys: list[Any]) -> bool:
+        """Whether keys repeat enough, and all differ: the values of 1 and 1.0 keep their order."""
+        return len(self._groups) >= ROWS_PER_KEY_MIN * len(keys) and len(set(keys)) == len(keys)
 
     def _condense(self, keys: list[Any], collector: Collector) -> Iterator[tuple[Any, Any]] | None:
         """Return fewer pairs than there are rows, or None if that is wrong or does not pay."""
@@ -90,9 +105,7 @@ class ColumnGrouper:
             totals = groups.totals()
             if kinds_of(totals) == {int}:
                 return zip(keys, totals, strict=True)
-        if self._reducer is None or len(groups) < ROWS_PER_KEY_MIN * len(keys):
-            return None
-        if len(set(keys)) < len(keys):  # the values of 1 and 1.0 have to stay in their order
+        if self._reducer is None or not self._can_condense(keys):
             return None
         values = condense(self._reducer, keys, groups)
         repeated = chain.from_iterable(map(repeat, keys, map(len, values)))

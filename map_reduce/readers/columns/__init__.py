@@ -1,4 +1,4 @@
-"""Reads only the cells that ``maps.fields`` needs, without a Python object for a row.
+"""Reads only the cells that ``maps.fields`` or ``aggregate`` needs, without an object for a row.
 
 Scanners of the compiled part (``native/cells.h``) take the plain rows. All other rows are read by
 the ordinary reader of their kind, so its rules and messages apply to them.

@@ -55,7 +55,8 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
     for index, name in enumerate(wanted.function.all):
         field, column = batch.schema.field(name), batch.column(name)
         is_number = wanted.function.is_number and index == len(wanted.function.fields)
-        kind = _find_kind(field.type, is_number)
+        column = _to_plain_layout(column)
+        kind = _find_kind(column.type, is_number)
         if kind is None or b"ARROW:extension:name" in (field.metadata or {}):
             return None
         if kind == cells.TEXT and not _is_valid(column):
@@ -65,9 +66,22 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
             least = (datetime.datetime.min - cells.EPOCH) // unit
             most = (datetime.datetime.max - cells.EPOCH) // unit
         buffers = [b"" if buffer is None else buffer for buffer in [*column.buffers(), None][:3]]
-        layout = _count_item_bytes(field.type), not types.is_unsigned_integer(field.type)
+        layout = _count_item_bytes(column.type), not types.is_unsigned_integer(column.type)
         descriptions.append((kind, *layout, least, most, column.offset, *buffers))
     return tuple(descriptions)
+
+
+def _to_plain_layout(column: Any) -> Any:
+    """Return texts that are views, or codes of a dictionary, as an array of texts."""
+    kind = column.type.value_type if types.is_dictionary(column.type) else column.type
+    if kind == column.type and str(kind) != "string_view":
+        return column
+    if str(kind) not in ("string", "large_string", "string_view"):
+        return column
+    try:
+        return column.cast(pa.large_string())
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # the ordinary reader takes it
+        return column
 
 
 def _find_kind(kind: Any, is_number: bool) -> int | None:

@@ -37,16 +37,37 @@ ColumnRecords = tuple[Sequence[int], Sequence[Any], int]
 """Like ``NumberedRecords``, but the records can be :class:`ScannedRows`."""
 
 
+class FigureFields(NamedTuple):
+    """The columns of an ``aggregate`` by names. A scanner takes it like :class:`Fields`.
+
+    Attributes:
+        fields: the columns of the key; there can be none.
+        is_single: whether the key is one cell, and not a tuple.
+        values: the columns that the figures need.
+    """
+
+    fields: tuple[str, ...]
+    is_single: bool
+    values: tuple[str, ...]
+    is_number: bool = False
+    decimal: str = UNKNOWN
+    separator: str | None = None
+
+    @property
+    def all(self) -> tuple[str, ...]:
+        return *self.fields, *self.values
+
+
 class WantedCells(NamedTuple):
     """The cells that a task needs of each row.
 
     Attributes:
-        function: the map function that picks them.
+        function: says which they are.
         scans: whether plain rows can come as :class:`ScannedRows`. The other columns of Parquet and
             Arrow are left out in any case, so that this does not change which rows are bad.
     """
 
-    function: Fields
+    function: Fields | FigureFields
     scans: bool
 
     @property

@@ -6,10 +6,11 @@ goes on. While such rows are frequent, the ordinary reader gets more and more te
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from map_reduce.messages.splits import ColumnType, Rows
 from map_reduce.readers.columns.cells import (
     PLAIN_ROWS_MIN,
     ColumnRecords,
@@ -22,6 +23,7 @@ from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.column_names import find_name
 from map_reduce.util.native import compiled, count_line_ends
 from map_reduce.util.native_columns import Scanned
+from map_reduce.util.written_numbers import EITHER
 
 UNUSUAL_BYTES_MAX = 1 << 20
 """The most text that the ordinary reader gets at a time, unless a row is longer."""
@@ -82,8 +84,8 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
 
     assert compiled is not None
     rows, positions = lines.format.rows, _find_positions(wanted)
-    if rows.cells and (rows.cells.types or not {*wanted.function.all} <= {*rows.cells.columns}):
-        return None  # a scanner gives text, and would not see the cells that do not fit their types
+    if rows.cells and rows.cells.columns and not {*wanted.function.all} <= {*rows.cells.columns}:
+        return None
     if rows.named:
         names = [find_name(name, rows.columns) for name in wanted.function.all]
         positions = () if None in names else tuple(map(rows.columns.index, names))
@@ -97,9 +99,11 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
     keys, numbers = wanted.roles
     scan_csv = partial(compiled.scan_csv, positions, keys, numbers, *dialect, headers)
     reader, quotes = CsvReader(lines), QuotedFields(lines.format)
+    if (types := _encode_types(rows, reader.get_types(), wanted, positions[-1])) is None:
+        return None
 
     def scan(data: bytes, start: int) -> Scanned:
-        cells, end = scan_csv(data, start)
+        cells, end = scan_csv(data, start, types)
         if end > start:
             reader.note_rows()
         return cells, end
@@ -112,6 +116,28 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
         return end
 
     return TextScanner(scan, reader.read, find_end)
+
+
+def _encode_types(
+    rows: Rows, types: Mapping[str, ColumnType], wanted: WantedCells, last: int
+) -> bytes | None:
+    """Return the types of the columns as the scanner takes them, or None if it does not know their
+    rules. ``last`` is the position of the last wanted cell."""
+    if not (types and rows.cells):
+        return b""
+    if rows.cells.missing or any(one.function or one.form == "zoned" for one in types.values()):
+        return None
+    number = types.get(rows.columns[last]) if wanted.function.is_number else None
+    if number is not None and number.type not in ("int", "float", "str"):
+        return None
+
+    def encode(column: ColumnType | None) -> str:
+        if column is None:
+            return "  "
+        letter = "t" if column.type == "datetime" else column.type[0]
+        return letter + (" " if column.form == EITHER else column.form or ".")
+
+    return "".join(map(encode, map(types.get, rows.columns))).encode()
 
 
 def scan_text(

@@ -1,0 +1,46 @@
+"""Groups the cells that an ``aggregate`` by names needs, as ``column_groups.py`` does for one value.
+
+The pairs are those that the reducer of figures takes (``reducers/figures.py``): a part for each key,
+or a tuple for each row if keys hardly repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import repeat
+from typing import Any
+
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map import column_groups
+from map_reduce.execution.map.collectors.contract import Collector
+from map_reduce.readers.columns.cells import FigureFields
+from map_reduce.reducers.columns import condense_figures
+from map_reduce.reducers.figures import FiguresReducer
+
+
+class FigureGrouper(column_groups.ColumnGrouper):
+    """Holds scanned rows with any number of values."""
+
+    def __init__(self, fields: FigureFields, functions: LoadedFunctions, bound_bytes: int) -> None:
+        super().__init__(fields, functions, bound_bytes)
+        self._fields = fields
+
+    def _get_keys(self) -> list[Any]:
+        return super()._get_keys() if self._fields.fields else [()]
+
+    def _get_rows(self, keys: list[Any], start: int) -> Iterator[tuple[Any, Any]]:
+        groups, columns = self._groups, []
+        for position in range(len(self._fields.values) or 1):
+            groups.choose(position, False)
+            own_keys, values = groups.rows(keys, start, column_groups.ROWS_AT_A_TIME)
+            columns.append(values)
+        rows = zip(*columns, strict=True) if self._fields.values else repeat(())
+        return zip(own_keys, rows, strict=False)
+
+    def _condense(self, keys: list[Any], collector: Collector) -> Iterator[tuple[Any, Any]] | None:
+        reducer = self._reducer
+        merges_parts = isinstance(reducer, FiguresReducer) and reducer.merges_parts
+        if not (merges_parts and self._can_condense(keys)):
+            return None
+        assert isinstance(reducer, FiguresReducer)
+        return zip(keys, condense_figures(reducer, keys, self._groups), strict=True)

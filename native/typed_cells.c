@@ -1,0 +1,126 @@
+/* See typed_cells.h. */
+
+#include "typed_cells.h"
+
+#define WHOLE_DIGITS_MAX 15 /* longer numbers can be ids, and lose digits as floats */
+#define DIGITS_MAX 18       /* as many as always fit in 63 bits */
+#define FLOAT_BYTES_MAX 48
+
+static inline int
+is_digit(char character)
+{
+    return (unsigned char)(character - '0') < 10;
+}
+
+static inline int
+has_text(const Cell *cell, const char *text)
+{
+    return (size_t)cell->length == strlen(text) && memcmp(cell->text, text, strlen(text)) == 0;
+}
+
+static inline RowEnd
+become(Cell *cell, int kind, int64_t number)
+{
+    *cell = (Cell){.kind = kind, .bits = (uint64_t)number};
+    return ROW_ADDED;
+}
+
+/* Digits without a leading zero, perhaps with a minus and a fraction. */
+static RowEnd
+read_number(Cell *cell, char type, char mark)
+{
+    const char *start = cell->text, *end = start + cell->length, *first = start + (*start == '-'), *at = first;
+    uint64_t digits = 0;
+    for (; at < end && is_digit(*at); at++) {
+        digits = 10 * digits + (uint64_t)(*at - '0');
+    }
+    const char *point = at;
+    if (type != 'i' && mark != ' ' && end - at > 1 && *at == mark) {
+        for (at++; at < end && is_digit(*at); at++) {
+            digits = 10 * digits + (uint64_t)(*at - '0');
+        }
+    }
+    Py_ssize_t whole = point - first, places = at > point ? at - point - 1 : 0;
+    int is_negative = first > start;
+    if (at < end || whole == 0 || whole > WHOLE_DIGITS_MAX || (whole > 1 && *first == '0') || (is_negative && !digits)) {
+        return ROW_NOT_PLAIN;
+    }
+    if (type == 'f' && places) {
+        char text[FLOAT_BYTES_MAX];
+        if (mark == '.' || cell->length > FLOAT_BYTES_MAX) {
+            return parse_number(start, end, cell);
+        }
+        memcpy(text, start, (size_t)cell->length);
+        text[point - start] = '.';
+        return parse_number(text, text + cell->length, cell);
+    }
+    if (whole + places > DIGITS_MAX) {
+        return ROW_NOT_PLAIN;
+    }
+    int64_t number = is_negative ? -(int64_t)digits : (int64_t)digits;
+    if (type == 'f') {
+        *cell = float_cell((double)number);
+        return ROW_ADDED;
+    }
+    return become(cell, type == 'i' ? CELL_INT : CELL_DECIMAL + (int)places, number);
+}
+
+/* The number in two digits; -1 if they are none, or if it is larger than ``most``. */
+static inline int
+two_digits(const char *at, int most)
+{
+    int number = is_digit(at[0]) && is_digit(at[1]) ? 10 * (at[0] - '0') + at[1] - '0' : -1;
+    return number <= most ? number : -1;
+}
+
+/* 2026-12-31, or 2026-12-31 23:59:00. */
+static RowEnd
+read_time(Cell *cell, int has_clock)
+{
+    static const int days_before[] = {0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365};
+    const char *at = cell->text;
+    if (cell->length != (has_clock ? 19 : 10) || at[4] != '-' || at[7] != '-') {
+        return ROW_NOT_PLAIN;
+    }
+    int century = two_digits(at, 99), rest = two_digits(at + 2, 99), year = 100 * century + rest;
+    int month = two_digits(at + 5, 12), day = two_digits(at + 8, 31), is_leap = (rest ? rest : century) % 4 == 0;
+    if (century < 0 || rest < 0 || year == 0 || month < 1 || day < 1 ||
+        day > days_before[month] - days_before[month - 1] + (is_leap && month == 2)) {
+        return ROW_NOT_PLAIN;
+    }
+    int years = year - 1, days_to_1970 = 719163;
+    int64_t days = 365 * years + years / 4 - years / 100 + years / 400 + days_before[month - 1] +
+                   (is_leap && month > 2) + day - days_to_1970;
+    if (!has_clock) {
+        return become(cell, CELL_DATE, days);
+    }
+    int hour = two_digits(at + 11, 23), minute = two_digits(at + 14, 59), second = two_digits(at + 17, 59);
+    if ((at[10] != ' ' && at[10] != 'T') || at[13] != ':' || at[16] != ':' || hour < 0 || minute < 0 || second < 0) {
+        return ROW_NOT_PLAIN;
+    }
+    return become(cell, CELL_SECONDS, ((days * 24 + hour) * 60 + minute) * 60 + second);
+}
+
+static RowEnd
+read_bool(Cell *cell)
+{
+    int is_true = has_text(cell, "true") || has_text(cell, "True") || has_text(cell, "TRUE");
+    int is_false = has_text(cell, "false") || has_text(cell, "False") || has_text(cell, "FALSE");
+    return is_true || is_false ? become(cell, CELL_BOOL, is_true) : ROW_NOT_PLAIN;
+}
+
+RowEnd
+read_typed(Cell *cell, char type, char mark)
+{
+    if (type == ' ' || (type == 's' && cell->length)) {
+        return ROW_ADDED;
+    }
+    if (!cell->length || has_text(cell, "NA") || has_text(cell, "NULL") || has_text(cell, "null") ||
+        has_text(cell, "\\N")) {
+        return become(cell, CELL_NULL, 0);
+    }
+    if (type == 'd' || type == 't') {
+        return read_time(cell, type == 't');
+    }
+    return type == 'b' ? read_bool(cell) : read_number(cell, type, mark);
+}
