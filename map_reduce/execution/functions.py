@@ -28,6 +28,7 @@ from map_reduce.util.environment import known_secrets, receive_secrets
 
 if TYPE_CHECKING:
     from map_reduce.execution.calls.function import ManagedFunction
+    from map_reduce.readers.columns.cells import FigureFields
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -46,7 +47,8 @@ class LoadedFunctions(NamedTuple):
         flattens: whether reduce returns any number of results for a key, as an iterable.
         growth_bytes_max: the task spills when its data takes this much memory, even if there is
             room for more.
-        ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error.
+        ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error;
+            or the columns of which ``map`` makes the pairs of an ``aggregate``.
         managed: what ``map`` calls first, if its stage has limits for calls.
         converters: the functions in ``types=`` of the job's inputs, by their numbers.
     """
@@ -61,7 +63,7 @@ class LoadedFunctions(NamedTuple):
     limit: int | None = None
     flattens: bool = False
     growth_bytes_max: int | None = None
-    ready_made: Callable[[Any, Any], Any] | None = None
+    ready_made: Callable[[Any, Any], Any] | FigureFields | None = None
     managed: ManagedFunction | None = None
     converters: Mapping[int, Callable[[str], Any]] | None = None
 

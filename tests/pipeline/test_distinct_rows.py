@@ -5,19 +5,34 @@ from decimal import Decimal
 from fractions import Fraction
 from types import MappingProxyType
 
-from map_reduce.execution.pipeline.keys import frozen
+import pytest
+
+from map_reduce import Cache
+from map_reduce.execution.pipeline.keys import flattened, frozen
 from map_reduce.execution.shuffle import keys
 
 DAY = date(2026, 1, 1)
 
 
-def test_equal_rows_are_one_key(read):
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_equal_rows_are_one_key(read, tmp_path, is_cached):
     ones = (1, 1.0, True, Decimal("1.00"), Fraction(1))
     rows = [{"a": one, "b": other} for other in (None, DAY, "x") for one in ones]
     rows += [{"b": float("nan"), "a": one} for one in ones]
     rows += [dict(reversed(row.items())) for row in rows]
-    found = read(rows).rebalance().distinct().collect()
+    found = (
+        read(rows, cache=Cache(tmp_path) if is_cached else False).rebalance().distinct().collect()
+    )
     assert sorted(str(row["b"]) for row in found) == ["2026-01-01", "None", "nan", "x"]
+
+
+def test_flat_keys_are_equal_if_their_rows_are():
+    rows = [{}, {"a": 1}, {"b": 1}, {"a": None}, {"a": [1]}, {"a": (1,)}, {1: 1}, {1.0: True}, (1,)]
+    rows += [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 1, "a": 2}, {"a": {"b": None}}]
+    rows += [MappingProxyType({"a": Fraction(1)})]
+    for one in rows:
+        assert [flattened(one) == flattened(row) for row in rows] == [one == row for row in rows]
+    assert keys.are_plain([flattened({"a": 1, "b": None, "c": DAY})])
 
 
 def test_the_key_of_a_row_stays_that_of_cached_entries():

@@ -7,8 +7,8 @@ There are up to three passes over the split. Nearly all tasks need only one:
 3. If the collector cannot go on (:class:`RestartNeeded`), the loop runs with the general one.
 
 An attempt that skips bad records only makes the last pass. One that shuffles nothing has a single
-collector (:meth:`MapPhase.write`). In each pass of the map loop, ``maps.fields`` gets its plain
-rows as columns (``column_groups.py``).
+collector (:meth:`MapPhase.write`). In each pass of the map loop, ``maps.fields`` and an
+``aggregate`` by names get their plain rows as columns (``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -43,12 +43,13 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.maps import Fields
 from map_reduce.messages.work import MapWork, WholeWork
-from map_reduce.readers.columns.cells import FIELDS_MAX, WantedCells
+from map_reduce.readers.columns.cells import FIELDS_MAX, FigureFields, WantedCells
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
     from map_reduce.execution.bad_records import BadRecordFilter
     from map_reduce.execution.cache.reader import ResumingReader
+    from map_reduce.execution.map.column_groups import ColumnGrouper
 
 
 class MappedSplit(NamedTuple):
@@ -158,10 +159,7 @@ class MapPhase:
         function, end, stream = begin_task(function, record_by_record=bad_records is not None)
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
-            from map_reduce.execution.map.column_groups import ColumnGrouper
-
-            bound_bytes = self._spiller.gauge.bound_bytes
-            grouper = ColumnGrouper(wanted.function, self._functions, bound_bytes)
+            grouper = self._new_grouper(wanted.function)
         cursor = SplitCursor(
             self._work.split, self._read(wanted), self._tracker, note, self._functions.step
         )
@@ -179,9 +177,19 @@ class MapPhase:
         segments = Mapper(mapping, cursor, collector, context, self._tracker, grouper).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
 
+    def _new_grouper(self, fields: Fields | FigureFields) -> ColumnGrouper:
+        bound_bytes = self._spiller.gauge.bound_bytes
+        if isinstance(fields, FigureFields):
+            from map_reduce.execution.map.figure_groups import FigureGrouper
+
+            return FigureGrouper(fields, self._functions, bound_bytes)
+        from map_reduce.execution.map.column_groups import ColumnGrouper
+
+        return ColumnGrouper(fields, self._functions, bound_bytes)
+
     def _find_wanted_cells(self) -> WantedCells | None:
         function = unwrap_map(self._functions)
-        if type(function) is not Fields:
+        if type(function) not in (Fields, FigureFields):
             return None
         checks_keys = self._bad_records is not None and self._functions.sorts
         needs_records = self._note is not None or checks_keys

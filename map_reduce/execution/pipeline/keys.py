@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
+from functools import lru_cache
+from hashlib import blake2b
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
@@ -12,6 +14,9 @@ from map_reduce.util.column_names import find_name
 from map_reduce.util.nested import MISSING, find_nested
 
 KeyFunction = Callable[[Any], Any]
+
+_NO_VALUE = b"\xff\x00 a cell of map-reduce without a value"
+"""Replaces None, which is no plain key."""
 
 
 def key_function(key: ItemKey) -> KeyFunction:
@@ -99,3 +104,28 @@ def frozen(value: Any) -> Any:
         fields = value.__dataclass_fields__.values()
         return (type(value), *(frozen(getattr(value, f.name)) for f in fields if f.compare))
     return value
+
+
+def flattened(value: Any) -> Any:
+    """Return a key as :func:`frozen` does, but a row becomes a flat tuple, which is shuffled several
+    times faster: a digest of its names, and its values in the order of the sorted names.
+
+    Entries of the cache have the keys of :func:`frozen`, so a run with a cache cannot use these.
+    """
+    if type(value) is not dict and not isinstance(value, Mapping):
+        return frozen(value)
+    if (layout := _find_layout(tuple(value))) is None:
+        return frozen(value)
+    digest, names = layout
+    cells = [_NO_VALUE if (cell := value[name]) is None else cell for name in names]
+    return (digest, *(cells if FLAT.issuperset(map(type, cells)) else map(frozen, cells)))
+
+
+@lru_cache(maxsize=256)
+def _find_layout(names: tuple[Any, ...]) -> tuple[bytes, list[str]] | None:
+    """Return the digest of some names, and the sorted names; None if one is not a text."""
+    if not all(isinstance(name, str) for name in names):
+        return None
+    ordered = sorted(names, key=str.__str__)
+    listed = ascii([*map(str.__str__, ordered)]).encode()
+    return blake2b(listed, digest_size=16).digest(), ordered

@@ -14,11 +14,12 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
-from map_reduce.execution.pipeline.keys import as_written, frozen, key_function
+from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
+from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
 from map_reduce.util.user_warnings import Warnings
 
@@ -333,9 +334,11 @@ def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
 
 def _find_ready_made(
     operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
-) -> Callable[[Any, Any], Any] | None:
+) -> Callable[[Any, Any], Any] | FigureFields | None:
     """Return the ready-made map that gives the same pairs as a feed, if there is one."""
     match operations, output:
+        case (plan.MapItems(function=plan.PlanFunction() as pairing),), plan.ReduceGroups():
+            return _find_figure_fields(pairing)
         case (plan.ApplyReadyMade(ready_made=function),), plan.ReduceGroups():
             return function
         case (plan.KeyItems(key=key, purpose="count"),), plan.CountGroups():
@@ -343,6 +346,19 @@ def _find_ready_made(
             if all(type(name) is str for name in (key if isinstance(key, tuple) else [key])):
                 return maps.fields(names)
     return None
+
+
+def _find_figure_fields(function: plan.PlanFunction) -> FigureFields | None:
+    """Return the columns of an ``aggregate``, if it has only names."""
+    from map_reduce.execution.pipeline.rows import KeyAndValues
+
+    if not isinstance(function, KeyAndValues):
+        return None
+    key: Any = function.key
+    values: Any = function.sources
+    is_single = not isinstance(key, tuple)
+    fields = FigureFields((key,) if is_single else key, is_single, values)
+    return fields if {*map(type, fields.all)} == {str} else None
 
 
 def _traced(
@@ -382,7 +398,7 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
         return lambda placed: (get_key(placed), placed.item)  # a group has a place of its own
     if operation.purpose in ("group", "top"):
         return lambda item: (get_key(item), item)
-    convert = frozen if operation.purpose == "distinct" else sorting.sortable
+    convert = {"distinct": frozen, "unique": flattened}.get(operation.purpose, sorting.sortable)
     return lambda item: (convert(get_key(item)), item)
 
 

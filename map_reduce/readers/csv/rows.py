@@ -12,7 +12,7 @@ from __future__ import annotations
 import csv
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain, pairwise, repeat
@@ -23,7 +23,7 @@ import msgspec
 
 from map_reduce.counters import STRAY_QUOTES, counter
 from map_reduce.errors import InputUnreadableError, shortened
-from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.messages.splits import ColumnType, Rows, TextFormat
 from map_reduce.readers.csv.batches import create_parser, read_csv_batches
 from map_reduce.readers.csv.dialect import (
     BYTE_ORDER_MARK,
@@ -228,6 +228,10 @@ class CsvReader:
                 'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
             )
+
+    def get_types(self) -> Mapping[str, ColumnType]:
+        """Return the types that cells have to fit, by the names of their columns."""
+        return {} if self._typed is None else self._typed.types
 
     def note_rows(self) -> None:
         """Note that other code has read valid rows of this text."""

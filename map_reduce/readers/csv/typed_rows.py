@@ -85,6 +85,11 @@ class TypedRows:
             for name, column in self._types.items()
         }
 
+    @property
+    def types(self) -> Mapping[str, ColumnType]:
+        """The types that cells have to fit, by the names of their columns in the text."""
+        return self._types
+
     def convert(self, batches: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
         """Yield the same batches with finished rows. Raises as :func:`bad_record`."""
         for numbers, records, bytes_in in batches:
