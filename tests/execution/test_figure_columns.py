@@ -116,7 +116,7 @@ def test_typed_csv_gives_the_same(data, key, figures, mark, is_inferred):
 
 
 @pytest.mark.parametrize("layout", ["string_view", "dictionary"])
-def test_texts_in_other_layouts_become_no_rows(tmp_path, layout):
+def test_texts_in_other_layouts_become_no_rows(with_compiled_part, tmp_path, layout):
     pa = pytest.importorskip("pyarrow", minversion="18")
     kind = pa.string_view() if layout == "string_view" else pa.dictionary(pa.int8(), pa.string())
     table = pa.table({"k": pa.array(["a text of many bytes", None] * 9, kind), "v": [2, None] * 9})
@@ -128,7 +128,7 @@ def test_texts_in_other_layouts_become_no_rows(tmp_path, layout):
     assert (found[0], mapped) == ([*map(repr, expected)], [])
 
 
-def test_usual_cells_of_each_type_become_no_rows(tmp_path):
+def test_usual_cells_of_each_type_become_no_rows(with_compiled_part, tmp_path):
     kinds = [kind for kind in TEXTS if kind]
     rules = CellRules(tuple(ColumnType(kind, kind) for kind in kinds), is_settled=True)
     (tmp_path / "csv").write_text((",".join(TEXTS[kind][1] for kind in kinds) + "\n") * 9)

@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 import pytest
 
-from map_reduce import Cache
+from map_reduce import Options
 from map_reduce.execution.pipeline.keys import flattened, frozen
 from map_reduce.execution.shuffle import keys
 
@@ -15,13 +15,13 @@ DAY = date(2026, 1, 1)
 
 
 @pytest.mark.parametrize("is_cached", [False, True])
-def test_equal_rows_are_one_key(read, tmp_path, is_cached):
+def test_equal_rows_are_one_key(read, is_cached):
     ones = (1, 1.0, True, Decimal("1.00"), Fraction(1))
     rows = [{"a": one, "b": other} for other in (None, DAY, "x") for one in ones]
     rows += [{"b": float("nan"), "a": one} for one in ones]
     rows += [dict(reversed(row.items())) for row in rows]
     found = (
-        read(rows, cache=Cache(tmp_path) if is_cached else False).rebalance().distinct().collect()
+        read(rows).rebalance().distinct().collect(options=Options(cache=is_cached))
     )
     assert sorted(str(row["b"]) for row in found) == ["2026-01-01", "None", "nan", "x"]
 

@@ -1,7 +1,7 @@
-"""Groups the cells that an ``aggregate`` by names needs, as ``column_groups.py`` does for one value.
+"""Groups the cells of an ``aggregate`` by names, as ``column_groups.py`` does for one value.
 
-The pairs are those that the reducer of figures takes (``reducers/figures.py``): a part for each key,
-or a tuple for each row if keys hardly repeat.
+The pairs are those that the reducer of figures takes (``reducers/figures.py``): a part for each
+key, or a tuple for each row if keys hardly repeat.
 """
 
 from __future__ import annotations

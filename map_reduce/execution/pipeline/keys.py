@@ -107,8 +107,8 @@ def frozen(value: Any) -> Any:
 
 
 def flattened(value: Any) -> Any:
-    """Return a key as :func:`frozen` does, but a row becomes a flat tuple, which is shuffled several
-    times faster: a digest of its names, and its values in the order of the sorted names.
+    """Return a key as :func:`frozen` does, but a row becomes a flat tuple, which is shuffled
+    much faster: a digest of its names, and its values in the order of the sorted names.
 
     Entries of the cache have the keys of :func:`frozen`, so a run with a cache cannot use these.
     """
