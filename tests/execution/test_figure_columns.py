@@ -11,6 +11,8 @@ from test_columns import ARROW_COLUMNS, mostly, split_of
 
 from map_reduce import maps, reducers
 from map_reduce.execution.map import column_groups
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.program import _find_ready_made
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.messages import Failed, Skipping, WholeWork
 from map_reduce.messages.local_files import LocalInput
@@ -137,3 +139,13 @@ def test_usual_cells_of_each_type_become_no_rows(with_compiled_part, tmp_path):
     run((), figures, split, mapped)
     assert not mapped
     compare(lambda: run((), figures, split, []), 1)
+
+
+def test_only_an_aggregate_by_names_has_columns():
+    def find(key, *sources):
+        pairing = plan.MapItems(KeyAndValues(key, sources))
+        return _find_ready_made((pairing,), plan.ReduceGroups(reducers.sum, None))
+
+    assert find("k", "v", "w") == FigureFields(("k",), True, ("v", "w"))
+    assert find((), "v") == FigureFields((), False, ("v",))
+    assert find("k", len) is find("k", None) is find(0, "v") is find(()) is None

@@ -20,9 +20,7 @@ def test_equal_rows_are_one_key(read, is_cached):
     rows = [{"a": one, "b": other} for other in (None, DAY, "x") for one in ones]
     rows += [{"b": float("nan"), "a": one} for one in ones]
     rows += [dict(reversed(row.items())) for row in rows]
-    found = (
-        read(rows).rebalance().distinct().collect(options=Options(cache=is_cached))
-    )
+    found = read(rows, options=Options(cache=is_cached)).rebalance().distinct().collect()
     assert sorted(str(row["b"]) for row in found) == ["2026-01-01", "None", "nan", "x"]
 
 

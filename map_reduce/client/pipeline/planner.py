@@ -192,7 +192,8 @@ class _Planner:
             case steps.ReduceStep():
                 return self._cut(flow, step, plan.ReduceGroups(step.reduce, step.combine))
             case steps.DistinctStep():
-                flow = self._add(flow, step, plan.KeyItems(step.key, "distinct"))
+                keying = plan.KeyItems(step.key, "distinct" if self._is_cached else "unique")
+                flow = self._add(flow, step, keying)
                 return self._cut(flow, step, plan.FirstOfGroups())
             case steps.SortStep() if step in self._limits:
                 return self._plan_sort_of_best(step, flow, self._limits[step])

@@ -200,10 +200,10 @@ class OnFrames(PlanFunction, frozen=True):
 
 class KeyItems(ItemOperation, frozen=True):
     """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
-    "count" it makes only the key."""
+    "count" it makes only the key. "unique" is "distinct" in a run without a cache."""
 
     key: ItemKey
-    purpose: Literal["group", "count", "distinct", "sort", "top"]
+    purpose: Literal["group", "count", "distinct", "unique", "sort", "top"]
 
 
 class NumberTies(ItemOperation, frozen=True):
