@@ -28,6 +28,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -230,7 +231,7 @@ def submit(
         if job.sort and partitions > 1:
             from map_reduce.client.inputs.sampling import key_ranges
 
-            count = splitter.count_on(split_input.readers)
+            count = partial(splitter.count_lines, split_input.readers)
             sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources, count))
             ranges = check.find_key_ranges(sample, partitions)
             partitions, bounds = ranges.bounds + 1, ranges.pickled

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING
 
 from map_reduce.errors import InputChangedError
@@ -51,7 +50,7 @@ def count_lines(
 
     def go_on() -> None:
         if stopped.is_set():
-            raise CancelledError
+            raise InterruptedError
         on_progress()
 
     def count(part: FileText) -> LineCount:

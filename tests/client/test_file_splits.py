@@ -15,7 +15,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import cutting, line_boundaries
 from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
@@ -255,13 +255,13 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = cutting.line_cuts
+    real = line_boundaries.line_cuts
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(cutting, "line_cuts", shrunk)
+    monkeypatch.setattr(line_boundaries, "line_cuts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         plan_file_splits(describe_input(path), 2)
 

@@ -6,9 +6,9 @@ paths. Everything else is stored in blocks.
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
@@ -31,7 +31,9 @@ from map_reduce.messages import (
     CheckFiles,
     FilesSeen,
     FileStamp,
+    FileText,
     InlineItems,
+    LineCount,
     PartItems,
     Split,
     UnreadFile,
@@ -43,7 +45,7 @@ from map_reduce.session.cluster import Session
 
 if TYPE_CHECKING:
     from map_reduce.client.function_check import FunctionCheck
-    from map_reduce.client.inputs.files.cutting import LineCounter, TextBlock
+    from map_reduce.client.inputs.files.cutting import TextBlock
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.inputs.stable.contents import SplitContent
 
@@ -150,13 +152,15 @@ class InputSplitter:
             tuple(content for part in inputs for content in part.contents),
         )
 
-    def count_on(self, readers: Sequence[Member]) -> LineCounter:
-        """Return a function that has these nodes count the lines of large files."""
-        from map_reduce.client.inputs.files import cutting, node_counts
+    def count_lines(
+        self, readers: Sequence[Member], parts: Sequence[FileText]
+    ) -> dict[FileText, LineCount]:
+        """Have these nodes count the lines of large files; see ``node_counts.py``."""
+        if self._counter is None or not (readers and parts):
+            return {}
+        from map_reduce.client.inputs.files import node_counts
 
-        if self._counter is None or not readers:
-            return cutting.count_nothing
-        return functools.partial(node_counts.count_on_nodes, self._counter, readers)
+        return node_counts.count_on_nodes(self._counter, readers, parts)
 
     def store(self, source: ItemInput | FileInput) -> RingInput:
         """Store an entire input in blocks that outlive a job. If the splits are stable, their
@@ -285,7 +289,7 @@ class InputSplitter:
 
             cuts, contents = cutting.FileCuts(files, self._slots, self._file_bytes), ()
             if readers := self._find_readers(cuts.stamps):
-                plan = cuts.plan(numbered=self._numbered, count=self.count_on(readers))
+                plan = cuts.plan(numbered=self._numbered, count=partial(self.count_lines, readers))
         if not readers:
             self._check()
             return self._split_source(self._store_files(files))

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -229,7 +228,7 @@ class NodeInputFetcher:
                 elif self._is_needed(piece):
                     fetched = self._blocks.fetch(piece, path.with_name("piece"))
                     with open(fetched, "rb") as block_file:
-                        shutil.copyfileobj(block_file, file)
+                        file.writelines(iter(partial(block_file.read, 1 << 20), b""))
                     fetched.unlink()
         return path
 

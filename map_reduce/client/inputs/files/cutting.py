@@ -22,7 +22,6 @@ import msgspec
 
 from map_reduce.client.inputs.files.grouping import group_small_files
 from map_reduce.client.inputs.files.growing import snapshot_file
-from map_reduce.client.inputs.files.line_boundaries import line_cuts, record_starts
 from map_reduce.client.inputs.items.chunking import tapered_shares
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, is_missing_package
@@ -259,6 +258,8 @@ def _cut_file(
 
     ``processes``: number of parts for a compressed file or an array.
     """
+    from map_reduce.client.inputs.files.line_boundaries import line_cuts  # late: for large files
+
     path, size = whole.path, whole.end
     kind: Any = get_record_kind(whole.format)
     if not (kind.is_cut or kind.is_scanned):
@@ -298,6 +299,8 @@ def _move_to_records(
     parts: Sequence[FileText], known: Mapping[FileText, LineCount]
 ) -> list[FileText]:
     """Return the parts of a file with their line numbers, and cut between records."""
+    from map_reduce.client.inputs.files.line_boundaries import record_starts
+
     whole = msgspec.structs.replace(parts[0], end=parts[-1].end)
     try:
         return _splits_from_starts(whole, record_starts(parts, known), whole.format)
