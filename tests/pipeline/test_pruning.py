@@ -163,13 +163,15 @@ BAD_COLUMNS = {
     "date": FAR_DAYS,
     "timestamp": pa.array([0, 1 << 60]).view(pa.timestamp("us")),
     "text": pa.array([b"a", b"\xff"]).view(pa.string()),
+    "repeated text": pa.array([b"a", b"\xff", *[b"a"] * 998]).view(pa.string()),
     "nested": pa.ListArray.from_arrays([0, 1, 2], pa.StructArray.from_arrays([FAR_DAYS], ["d"])),
 }
 
 
 @pytest.mark.parametrize("kind", BAD_COLUMNS)
 def test_a_value_that_python_cannot_represent_is_bad_in_any_column(read, tmp_path, kind):
-    pq.write_table(pa.table({"id": [1, 2], "other": BAD_COLUMNS[kind]}), tmp_path / "a.parquet")
+    other = BAD_COLUMNS[kind]
+    pq.write_table(pa.table({"id": range(len(other)), "other": other}), tmp_path / "a.parquet")
     ids = read(Parquet(tmp_path / "a.parquet")).select("id")
     assert notes(ids) == ["1 of 2 columns: id"]
     with pytest.raises(InputUnreadableError, match=r"row 1 of .* column 'other'"):

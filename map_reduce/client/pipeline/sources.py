@@ -89,7 +89,7 @@ class PipelineSource:
         data = self._data
         if isinstance(data, str | os.PathLike):
             return os.fsdecode(data).endswith(".parquet")
-        return isinstance(data, Parquet) and not data.batches
+        return isinstance(data, Csv) or (isinstance(data, Parquet) and not data.batches)
 
     def column_names(self) -> tuple[Any, ...]:
         """Return the names in its header or schema; () if they are unknown."""

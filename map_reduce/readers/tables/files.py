@@ -39,6 +39,10 @@ REMOTE_BUFFER_BYTES = 8 << 20
 """How much to read at a time for each column. More for stores, where each read is a request."""
 
 
+CODE_BYTES_MAX = 1.5
+"""A column of text with fewer bytes for each row consists of codes for a small dictionary."""
+
+
 _OTHER_TABLES = (
     (b"ORC", "an ORC file", "orc.read_table(path)"),
     (b"FEA1", "an old Feather file", "feather.read_table(path)"),
@@ -124,6 +128,9 @@ class TableFile:
     def find_bounds(self, column: str) -> list[int] | None:
         """Return the least and the greatest stored number of each group; None if unknown."""
         return None
+
+    def keep_dictionaries(self, columns: list[str]) -> None:
+        """Let :meth:`read` give these columns as dictionaries, if that saves time."""
 
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
         """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
@@ -211,7 +218,7 @@ class _ParquetTable(TableFile):
 
         buffer_bytes = REMOTE_BUFFER_BYTES if is_remote else BUFFER_BYTES
         opened = partial(parquet.ParquetFile, source, buffer_size=buffer_bytes, pre_buffer=False)
-        self._file = opened()
+        self._file, self._open = opened(), opened
         self._columns = list(columns) or None
         self.names = self._file.schema_arrow.names
         metadata = self._file.metadata
@@ -240,13 +247,27 @@ class _ParquetTable(TableFile):
         self._int96 = [name for name in self._int96 if name in columns]
 
     def find_bounds(self, column: str) -> list[int] | None:
-        found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
-        if len(found) != 1 or self._file.schema.column(found[0]).physical_type == "INT96":
+        chunks = self._list_chunks(column)
+        if not chunks or chunks[0].physical_type == "INT96":
             return None
-        statistics = [group.column(found[0]).statistics for group in self._groups]
+        statistics = [chunk.statistics for chunk in chunks]
         if not all(one is not None and one.has_min_max for one in statistics):
             return None
         return [bound for one in statistics for bound in (one.min_raw, one.max_raw)]
+
+    def keep_dictionaries(self, columns: list[str]) -> None:
+        def has_few_values(column: str) -> bool:
+            chunks = self._list_chunks(column)
+            size = sum(chunk.total_uncompressed_size for chunk in chunks)
+            return bool(size < CODE_BYTES_MAX * sum(chunk.num_values for chunk in chunks))
+
+        if chosen := [*filter(has_few_values, columns)]:
+            self._file = self._open(metadata=self._file.metadata, read_dictionary=chosen)
+
+    def _list_chunks(self, column: str) -> list[Any]:
+        """Return the metadata of a column in each group; [] if it is nested."""
+        found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
+        return [group.column(found[0]) for group in self._groups] if len(found) == 1 else []
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1

@@ -41,6 +41,7 @@ def leave_out(table: TableFile, columns: tuple[str, ...], unread: Collection[str
     skipped = {name for name in unseen if _is_valid_in_file(table, stored[name])}
     if skipped:
         table.select(tuple(name for name in names if name not in skipped))
+    table.keep_dictionaries([name for name in unseen if _is_text(stored[name].type)])
     return {*unseen}
 
 
@@ -76,9 +77,7 @@ def _are_valid(field: Any, column: Any) -> bool:
     kind = field.type
     if _is_extension(field):
         return False
-    if _is_always_valid(field) or column.null_count == len(column):
-        return True
-    if types.is_string(kind) or types.is_large_string(kind):
+    if _is_text(kind):
         try:
             column.validate(full=True)
         except pa.ArrowInvalid:  # it is not UTF-8
@@ -86,6 +85,8 @@ def _are_valid(field: Any, column: Any) -> bool:
         return True
     if types.is_dictionary(kind):
         return _are_valid(pa.field("", kind.value_type), column.dictionary)
+    if _is_always_valid(field) or column.null_count == len(column):
+        return True
     if _is_list(kind):
         return _are_valid(kind.value_field, column.flatten())
     if types.is_struct(kind):
@@ -102,6 +103,10 @@ def _are_valid(field: Any, column: Any) -> bool:
 def _is_extension(field: Any) -> bool:
     is_named = b"ARROW:extension:name" in (field.metadata or {})
     return is_named or isinstance(field.type, pa.BaseExtensionType)
+
+
+def _is_text(kind: Any) -> bool:
+    return bool(types.is_string(kind) or types.is_large_string(kind)) or str(kind) == "string_view"
 
 
 def _is_list(kind: Any) -> bool:
