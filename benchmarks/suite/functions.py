@@ -155,6 +155,15 @@ def summary(key: str, prices: list[float]) -> dict[str, float]:
     return {"count": len(prices), "mean": sum(prices) / len(prices), "max": max(prices)}
 
 
+def quantity_and_price(number: int, row: Row) -> Pairs:
+    return [(row["city"], (int(row["quantity"]), float(row["price"])))]
+
+
+def order_figures(key: str, orders: list[tuple[int, float]]) -> dict[str, float]:
+    quantities, prices = zip(*orders, strict=True)
+    return {"count": len(orders), "items": sum(quantities), "mean": sum(prices) / len(prices)}
+
+
 def duration_of_page(number: int, event: Row) -> Pairs:
     return [(event["page"], event["duration"])]
 

@@ -48,7 +48,7 @@ def tables(seconds: Seconds, contenders: Sequence[str]) -> Iterator[str]:
         rows = {
             name: times
             for name, times in seconds.items()
-            if bool(WORKLOADS[name].ready_made) == is_ready_made
+            if bool(WORKLOADS[name].ready_made or WORKLOADS[name].figures) == is_ready_made
         }
         if rows:
             yield from ("", f"## {title}", "")

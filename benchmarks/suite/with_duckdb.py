@@ -16,6 +16,8 @@ SEARCH = (
     "group by 1"
 )
 PRICES = "select city, sum(price) from input group by 1"
+FIGURES = """select city, {'count': count(*), 'items': sum(quantity)::bigint, 'mean': avg(price)}
+    from input group by 1"""
 
 QUERIES = {
     "words": WORDS,
@@ -45,6 +47,8 @@ QUERIES = {
     "ready-distinct": "select day::text, count(distinct customer) from input group by day",
     "ready-json": "select page, avg(duration) from input group by 1",
     "ready-parquet": PRICES,
+    "aggregate-csv": FIGURES,
+    "aggregate-parquet": FIGURES,
 }
 """The last column is the result, and the others are the key."""
 

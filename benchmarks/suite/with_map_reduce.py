@@ -47,6 +47,11 @@ def run(name: str, path: Path, output: Path) -> Any:
             return None
         if name == "pagerank":
             return page_rank(server, path)
+        if workload.figures:
+            if path.suffix == ".csv":
+                data = map_reduce.Csv(path, types={"quantity": int, "price": float})
+            cities = server.read(data).aggregate("city", **workload.figures(map_reduce.reducers))
+            return {row.pop("city"): row for row in cities.collect()}
         if workload.ready_made:
             from map_reduce import maps, reducers
 

@@ -40,6 +40,13 @@ def prices(rows: Any) -> Any:
     return rows.group_by("city").agg(col("price").sum())
 
 
+def figures(rows: Any) -> Any:
+    cities = rows.group_by("city").agg(
+        count=pl.len(), items=col("quantity").sum(), mean=col("price").mean()
+    )
+    return cities.select("city", pl.struct("count", "items", "mean"))
+
+
 def sizes(lines: Any) -> Any:
     fields = lines.select(page=WORDS.list.get(6), size=WORDS.list.get(9).cast(int))
     return fields.group_by("page").sum()
@@ -98,6 +105,8 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "ready-distinct": customers,
     "ready-json": lambda rows: rows.group_by("page").agg(col("duration").mean()),
     "ready-parquet": prices,
+    "aggregate-csv": figures,
+    "aggregate-parquet": figures,
 }
 """The last column is the result, and the others are the key."""
 

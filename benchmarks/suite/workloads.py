@@ -21,6 +21,8 @@ class Workload(NamedTuple):
         ready_made: gets the modules ``maps`` and ``reducers``, and returns the functions that
             map-reduce uses in place of ``map`` and ``reduce``.
         is_exact: False if floats are added in another order by hand than by map-reduce.
+        figures: gets the module ``reducers``, and returns the figures of an ``aggregate`` by city,
+            which map-reduce runs in place of the job.
     """
 
     title: str
@@ -31,10 +33,23 @@ class Workload(NamedTuple):
     columns: list[str] | None = None
     ready_made: Callable[[Any, Any], tuple[Any, Any]] | None = None
     is_exact: bool = True
+    figures: Callable[[Any], dict[str, Any]] | None = None
 
 
 def adding(title: str, input: str, map: Callable[..., f.Pairs], **options: Any) -> Workload:
     return Workload(title, input, map, f.total, f.total, **options)
+
+
+def aggregating(title: str, input: str, columns: list[str] | None = None) -> Workload:
+    def figures(reducers: Any) -> dict[str, Any]:
+        return {
+            "count": reducers.count,
+            "items": ("quantity", reducers.sum),
+            "mean": ("price", reducers.mean),
+        }
+
+    map, reduce = f.quantity_and_price, f.order_figures
+    return Workload(title, input, map, reduce, columns=columns, is_exact=False, figures=figures)
 
 
 WORKLOADS = {
@@ -147,5 +162,9 @@ WORKLOADS = {
         columns=["city", "price"],
         ready_made=lambda maps, reducers: (maps.fields("city", number="price"), reducers.sum),
         is_exact=False,
+    ),
+    "aggregate-csv": aggregating("CSV with types: aggregate, three figures", "sales.csv"),
+    "aggregate-parquet": aggregating(
+        "Parquet: aggregate, three figures", "sales.parquet", ["city", "quantity", "price"]
     ),
 }
