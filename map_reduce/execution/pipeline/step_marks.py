@@ -1,4 +1,7 @@
-"""Lets the operations of a fused chain be told apart: by their counts, and by their frames."""
+"""Lets another thread see which operation of a fused chain is running.
+
+The name of a frame's code tells it. Reading the frame's variables would keep its items alive.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +15,6 @@ from map_reduce.execution.step_failures import StepLabel
 _PREFIX = "operation "
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-
-
-class ItemCounts:
-    """The items of one operation. Those that have ``passed`` went both in and out, which costs only
-    one addition; the others were only ``taken`` or only ``given``."""
-
-    __slots__ = ("given", "passed", "taken")
-
-    def __init__(self) -> None:
-        self.passed = self.taken = self.given = 0
 
 
 def running_as(label: StepLabel, function: _Function) -> _Function:

@@ -6,21 +6,23 @@ those of its parts that follow another step, and out of it at those that its own
     read ─▶ filter ─▶ keys ─▶ stored ─▶ ties ─▶ shuffle ─▶ map
             step 1    └──────────── step 2 ───────────┘    step 3
 
-The operations count their items (``fusion.py``). Time is sampled (``profiler.py``): it counts for
+The operations count their results (``fusion.py``). Time is sampled (``profiler.py``): it counts for
 the innermost operation that has a frame, or else for the input or the output of the stage.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from itertools import pairwise
 from types import FrameType
 
 from msgspec.structs import replace
 
 from map_reduce.errors import shortened
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.step_marks import ItemCounts, find_running_label
+from map_reduce.execution.pipeline.fusion import StepCount
+from map_reduce.execution.pipeline.step_marks import find_running_label
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.work import Counts
@@ -39,15 +41,14 @@ class StepMap:
 
     Attributes:
         steps: the step of each part, by the number of its label.
-        entries, exits: the steps whose items in, and items out, are those that an operation takes
-            (False) or gives (True).
+        entries, exits: for each part, the steps into which and out of which its results go.
     """
 
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
         self.stages = stages = pipeline.stages
         self.steps = {plan.UNLABELLED.number: BETWEEN_STAGES}
-        self.entries: defaultdict[tuple[int, bool], set[StepFigures]] = defaultdict(set)
-        self.exits: defaultdict[tuple[int, bool], set[StepFigures]] = defaultdict(set)
+        self.entries: defaultdict[int, set[StepFigures]] = defaultdict(set)
+        self.exits: defaultdict[int, set[StepFigures]] = defaultdict(set)
         self._continued: set[int] = set()  # the parts that a part of the same step follows
         self._continuing: set[int] = set()
         self._name_steps(part.label for s in stages for part in (*s.operations, s.output))
@@ -85,27 +86,20 @@ class StepMap:
         return last
 
     def _connect(self, stage: plan.PlannedStage) -> None:
-        for operation in stage.operations:
-            self.entries[operation.label.number, False].update(self.begun_by(operation))
-            self.exits[operation.label.number, True].update(self.ended_by(operation))
-        for feed in stage.feeds:
-            if feed.operations:
-                last = feed.operations[-1].label.number
-                self.entries[last, True].update(self.begun_by(stage.output))
-        if later := _after_shuffle(stage):
-            self.exits[later[0].label.number, False].update(self.ended_by(stage.output))
+        after_shuffle = getattr(stage.later or stage.output, "operations", ())
+        chains = [(*feed.operations, stage.output) for feed in stage.feeds]
+        for parts in [*chains, (stage.output, *after_shuffle)]:
+            for part, following in pairwise(parts):
+                self.entries[part.label.number] |= self.begun_by(following)
+        for part in (*stage.operations, stage.output):
+            step = self.steps[part.label.number]
+            if step.kind == "step" and part.label.number not in self._continued:
+                self.exits[part.label.number].add(step)
 
-    def begun_by(self, part: _Part) -> Iterator[StepFigures]:
-        """Yield the step of a part, if items enter it there."""
+    def begun_by(self, part: _Part) -> set[StepFigures]:
+        """Return the step of a part, if items enter it there."""
         step = self.steps[part.label.number]
-        if step.kind != "other" and part.label.number not in self._continuing:
-            yield step
-
-    def ended_by(self, part: _Part) -> Iterator[StepFigures]:
-        """Yield the step of a part, if items leave it there."""
-        step = self.steps[part.label.number]
-        if step.kind == "step" and part.label.number not in self._continued:
-            yield step
+        return set() if step.kind == "other" or part.label.number in self._continuing else {step}
 
     def reader_of(self, stage: plan.PlannedStage, feed: plan.Feed) -> StepFigures:
         """Return the step for which the time of reading a feed counts."""
@@ -118,11 +112,6 @@ class StepMap:
 def _shown(name: str) -> str:
     name = shortened(redact_links(name), NAME_CHARACTERS_MAX)
     return name.encode("utf-8", "backslashreplace").decode()
-
-
-def _after_shuffle(stage: plan.PlannedStage) -> tuple[plan.ItemOperation, ...]:
-    """Return the operations that the reduce tasks of a stage run."""
-    return getattr(stage.later or stage.output, "operations", ())
 
 
 class StepMeter:
@@ -141,24 +130,23 @@ class StepMeter:
         self._rest = steps.steps[(stage.call or stage.output).label.number]
         self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
         self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
-        self._running: list[tuple[int, ItemCounts]] = []
-        self._kept: defaultdict[tuple[int, bool], int] = defaultdict(int)
+        self._running: set[StepCount] = set()
+        self._kept: Counter[int] = Counter()  # the results of each part
 
-    def watch(self, label: StepLabel, counts: ItemCounts) -> None:
-        """Include the counts of an operation."""
-        self._running.append((label.number, counts))
+    def watch(self, counts: Iterable[StepCount]) -> None:
+        """Include these counts."""
+        self._running.update(counts)
 
     def keep_counts(self) -> None:
         """Note that the records so far are finished."""
-        for number, counts in self._running:
-            self._kept[number, False] += counts.passed + counts.taken
-            self._kept[number, True] += counts.passed + counts.given
+        for count in self._running:
+            self._kept[count.label.number] += count.items_out
         self.forget_counts()
 
     def forget_counts(self) -> None:
         """Note that the records since :meth:`keep_counts` are processed again."""
-        for _, counts in self._running:
-            counts.passed = counts.taken = counts.given = 0
+        for count in self._running:
+            count.items_out = 0
         if self._feed is not None:  # each pass of a map task has a new chain
             self._running.clear()
 
@@ -171,22 +159,23 @@ class StepMeter:
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
         """Return the figures of the attempt, which has ended with these counts."""
         self.keep_counts()
-        items_in: defaultdict[StepFigures, int] = defaultdict(int)
-        items_out: defaultdict[StepFigures, int] = defaultdict(int)
+        items_in, items_out = Counter[StepFigures](), Counter[StepFigures]()
         output, feed, kept = self._stage.output, self._feed, self._kept
-        if feed is not None:
-            records = self._count_records(feed, counts.records_in - counts.records_reused)
+        if feed is None:
+            kept.setdefault(output.label.number, counts.records_out)
+        else:
+            kept.pop(output.label.number, None)  # it has only encoded items
+            records = counts.records_in - counts.records_reused
+            for operation in feed.operations if self.has_shortcut else ():
+                kept[operation.label.number] = max(kept[operation.label.number], records)
             if not feed.input.stage:
-                items_out[self._reader] = records
-            if not feed.operations:
-                items_in.update(dict.fromkeys(self._map.begun_by(output), records))
-        elif not _after_shuffle(self._stage):
-            items_out.update(dict.fromkeys(self._map.ended_by(output), counts.records_out))
-        for end, count in kept.items():
-            for step in self._map.entries.get(end, ()):
-                items_in[step] += count
-            for step in self._map.exits.get(end, ()):
-                items_out[step] += count
+                items_out[self._map.reader_of(self._stage, feed)] = records
+            if not (feed.input.stage and self._map.stages[feed.input.stage - 1].later):
+                first = (*feed.operations, output)[0]
+                items_in.update(dict.fromkeys(self._map.begun_by(first), records))
+        for number, count in kept.items():
+            items_in.update(dict.fromkeys(self._map.entries.get(number, ()), count))
+            items_out.update(dict.fromkeys(self._map.exits.get(number, ()), count))
         seconds = self._seconds.copy()
         return tuple(
             replace(
@@ -197,14 +186,3 @@ class StepMeter:
             )
             for step in {**items_in, **items_out, **seconds}
         )
-
-    def _count_records(self, feed: plan.Feed, records: int) -> int:
-        """Count the records that took a shortcut. Returns the number of all, as rows."""
-        if not feed.operations:
-            return records
-        first = feed.operations[0]
-        taken = self._kept[first.label.number, False]
-        for operation in feed.operations if self.has_shortcut else ():
-            for gives in (False, True):
-                self._kept[operation.label.number, gives] += max(0, records - taken)
-        return taken if isinstance(first, plan.MapFrames) and first.reads_batches else records
