@@ -5,10 +5,10 @@ import time
 import msgspec
 import pytest
 
-from map_reduce import Options, reducers
+from map_reduce import Options, Parquet, reducers
 from map_reduce.jobs.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
 from map_reduce.jobs.scheduling.tally import JobTally
-from map_reduce.messages import Figures, PastJob, Progress, Tally
+from map_reduce.messages import PastJob, Progress, Tally
 from map_reduce.messages.tally import STEPS_MAX, StepFigures
 
 ROWS = [{"k": number % 10, "v": number} for number in range(200)]
@@ -47,7 +47,7 @@ def branches(read):
 
 def merged(read, how):
     names = read([{"k": number, "name": str(number)} for number in range(4)])
-    return read(ROWS).merge(names, on="k", how=how).filter(lambda row: row["v"] < 100)
+    return read(ROWS).join(names, on="k", how=how, merge=True).filter(lambda row: row["v"] < 100)
 
 
 PIPELINES = {
@@ -68,7 +68,7 @@ PIPELINES = {
         {1: (200, 10), 2: (10, 3)},
     ),
     "aggregate": (
-        lambda read: read(ROWS).aggregate("k", total=("v", "sum")).count_by("total"),
+        lambda read: read(ROWS).aggregate("k", total=("v", reducers.sum)).count_by("total"),
         {1: (200, 10), 2: (10, 10)},
     ),
     "broadcast": (lambda read: merged(read, "inner"), {1: (204, 80), 2: (80, 40)}),
@@ -95,9 +95,9 @@ def test_the_parts_of_a_step_add_up(read, build, expected):
 def test_rows_are_counted_if_they_stay_in_columns(read, tmp_path):
     pq = pytest.importorskip("pyarrow.parquet")
     pq.write_table(pytest.importorskip("pyarrow").Table.from_pylist(ROWS), tmp_path / "t.parquet")
-    table = read(tmp_path / "t.parquet")
+    table = read(Parquet(tmp_path / "t.parquet"))
     assert counts(run(table.count_by("k"))) == {1: (200, 10)}
-    assert counts(run(table.aggregate("k", total=("v", "sum")))) == {1: (200, 10)}
+    assert counts(run(table.aggregate("k", total=("v", reducers.sum)))) == {1: (200, 10)}
     first = table.map_batches(lambda frame: frame.slice(0, 5), size=100, format="arrow")
     assert counts(run(first)) == {1: (200, 10)}
 
@@ -162,7 +162,7 @@ def test_of_thousands_of_steps_the_slowest_are_kept():
         tally = total.final()
     assert [step.number for step in tally.steps[:-1]] == [*range(2501 - STEPS_MAX, 2500)]
     assert sum(step.seconds for step in tally.steps) == sum(range(2500))
-    past = PastJob("id", "name", 1.0, 2.0, 1, Progress("done"), tally=tally, figures=Figures())
+    past = PastJob("id", "name", 1.0, 2.0, 1, Progress("done"), 0, tally=tally)
     past = msgspec.structs.replace(past, name="n" * (PAST_BYTES_MAX - 8000))
     stored = decode_entry(encode_entry(past))
     assert stored.name == past.name
