@@ -242,6 +242,10 @@ class _Attempt:
             if self._doubts is not None:
                 self._doubts.check()
             self._bad_file.hand_over(self._tracker.on_entry)
+        outcome, path = result
+        if (steps := self._tracker.steps) and isinstance(outcome, MapOutput | ReduceOutput):
+            tally = replace(outcome.tally, steps=steps.finish(outcome.counts))
+            return replace(outcome, tally=tally), path
         return result
 
     def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
@@ -276,6 +280,8 @@ class _Attempt:
         self._local = self._local._replace(split=block)
         self._work, self._functions, self._output = work, functions, output
         self._counters.clear()
+        if self._tracker.steps is not None:
+            self._tracker.steps.keep_counts()
         mapped, _ = self._run_with_skipping()
         assert isinstance(mapped, MapOutput)
         if (bad_records := self._bad_records) is None:
@@ -419,6 +425,8 @@ class _Attempt:
     def _restart(self) -> None:
         """Forget the side effects of the user's functions so far, which are called again."""
         self._counters.clear()
+        if self._tracker.steps is not None:
+            self._tracker.steps.forget_counts()
         self._tracker.on_restart()
 
     def _reduce(self, work: ReduceWork) -> tuple[ReduceOutput, Path | None]:

@@ -126,7 +126,8 @@ def test_a_pipeline_is_watched_until_a_later_stage_fails(
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     counts = script.read([{EVIL: str(pipe)}]).count_by(EVIL)
-    counts.map(lambda pair: int(Path(pair[0]).read_text())).sort().start("three stages")
+    numbers = counts.map_batches(lambda pairs: [int(Path(pairs[0][0]).read_text())], size=1)
+    numbers.sort().start("three stages")
     with opened(browser, script.dashboard()) as page:
         page.get_by_role("link", name="three stages").filter(has_text="stage 2 of 3").click()
         page.locator(".stages .state.map").wait_for()
@@ -138,8 +139,10 @@ def test_a_pipeline_is_watched_until_a_later_stage_fails(
             first_attempt.write("no number")
         page.locator(".stages .state.failed").wait_for()
         assert page.locator(".stages .state").all_inner_texts() == ["done", "failed", "not run"]
-        assert page.locator(".failure .record").inner_text().startswith("in step 2, map(lambda)")
+        assert page.locator(".failure .record").inner_text().startswith("in step 2, map_batches(")
         assert "<img" in page.locator(".stages").inner_text()
+        assert "count_by('<img" in page.locator(".steps").inner_text()
+        assert page.locator("svg .stage").count() == 2
         assert page.locator("main img").count() == 0
         fits(page)
 

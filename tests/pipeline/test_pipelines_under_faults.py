@@ -96,6 +96,8 @@ def check_outcome(cluster, job_id):
         assert isinstance(handle, PipelineHandle)
         assert handle.result(WAIT_S) == EXPECTED
         assert handle.counters == CALLS
+        maps = [step for step in handle.explain().steps if step.name.startswith("map(")]
+        assert sorted(step.items_in for step in maps) == sorted(CALLS.values())
         return handle.report
 
 

@@ -127,9 +127,9 @@ def test_a_pipeline_shows_its_last_run(read, letters):
     assert ["6", "collect()"] in [line[:2] for line in lines]
 
 
-def test_work_from_the_cache_is_not_counted(read, tmp_path, monkeypatch):
-    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))
-    numbers = read(range(100), options=Options(cache=True)).filter(is_even).sort().map(str)
+def test_work_from_the_cache_is_not_counted(read, calls):
+    numbers = read(range(100), options=Options(cache=True)).filter(calls.noting("even", is_even))
+    numbers = numbers.sort().map(str)
     assert counts(run(numbers)) == {1: (100, 50), 2: (50, 50), 3: (50, 50)}
     again = run(numbers)
     assert 1 not in counts(again)

@@ -21,6 +21,7 @@ import pyarrow as pa
 from map_reduce.execution.pipeline import fusion
 from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction
 from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
+from map_reduce.execution.pipeline.step_marks import ROWS_READ
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.readers.tables.arrow_values import simplify
 from map_reduce.writers.arrow_rows import ArrowRows
@@ -61,13 +62,14 @@ def in_frames(
         reads_batches: whether each item is a record batch, whose rows are meant.
     """
     held: list[Any] = []
-    missing = size
+    missing, rows_read = size, fusion.StepCount(ROWS_READ)
 
     def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
         nonlocal held, missing
         for item in items:
             if reads_batches and type(item) is not ArrowRows:
                 item = ArrowRows(simplify(pa.Table.from_batches([item])))
+                rows_read.items_out += len(item)
             rows, start = item if type(item) is ArrowRows else [item], 0
             while start < len(rows):
                 part = rows[start : start + missing]
@@ -78,4 +80,5 @@ def in_frames(
                     yield batch
 
     batched = fusion.over_batches(function, fill, lambda: held, label, rest)
-    return batched._replace(frame=batched.one)
+    counts = (rows_read, *batched.counts) if reads_batches else batched.counts
+    return batched._replace(frame=batched.one, counts=counts)

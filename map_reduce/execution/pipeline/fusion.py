@@ -5,7 +5,7 @@ new one. A chain takes items, and returns the pairs for the task's collector.
 
 Each step is a generator that takes one item at a time from the step before it. So no items pile up
 between steps, an item that is dropped costs nothing more, and the record that was read last is the
-one that is being worked on. The innermost frame with a ``label`` tells which step is running.
+one that is being worked on. The innermost marked frame tells which step is running.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown
+from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -95,7 +96,7 @@ def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: Item
 
 def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by the function's result."""
-    return _put_before(partial(_transform, function), label, rest)
+    return _put_before(partial(running_as(label, _transform), function), label, rest)
 
 
 def _transform(
@@ -116,7 +117,7 @@ def _transform(
 
 def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Keep the items for which the function's result is true."""
-    return _put_before(partial(_select, function), label, rest)
+    return _put_before(partial(running_as(label, _select), function), label, rest)
 
 
 def _select(
@@ -138,14 +139,15 @@ def _select(
 
 def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Replace each item by all the items that the function returns."""
+    step = running_as(label, _expand)
     if rest.frame is None:
-        return _put_before(partial(_expand, function, None), label, rest)
+        return _put_before(partial(step, function, None), label, rest)
     count, frames = StepCount(label), list[Any]()
 
     def streams(items: Iterable[Any]) -> Iterator[ItemPairs]:
         remaining = iter(items)
         while True:
-            yield rest.many(_expand(function, frames, label, count, remaining))
+            yield rest.many(step(function, frames, label, count, remaining))
             if not frames:
                 return
             assert rest.frame is not None
@@ -210,11 +212,12 @@ class Lookup(NamedTuple):
 
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Do what :func:`expand` does with ``join``, which is called only for unusual items."""
+    quick, general = running_as(label, _probe), running_as(label, _expand)
 
     def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
         if lookup.is_ready():
-            return _probe(join, lookup, label, count, items)
-        return _expand(join, None, label, count, items)
+            return quick(join, lookup, label, count, items)
+        return general(join, None, label, count, items)
 
     return _put_before(step, label, rest)
 
@@ -375,7 +378,7 @@ def over_batches(
     rest: ItemChain,
 ) -> ItemChain:
     """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
-    expanded = expand(function, label, rest)
+    expanded, fill = expand(function, label, rest), running_as(label, fill)
     run = partial(_without_origin, expanded.one)
 
     def end() -> ItemPairs:

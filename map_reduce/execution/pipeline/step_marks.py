@@ -12,6 +12,9 @@ from typing import Any, TypeVar, cast
 
 from map_reduce.execution.step_failures import StepLabel
 
+ROWS_READ = StepLabel(-2, "")
+"""Labels the count of the rows that a task has read, if its records are batches of them."""
+
 _PREFIX = "operation "
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])

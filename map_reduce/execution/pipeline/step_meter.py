@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from map_reduce.errors import shortened
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.fusion import StepCount
-from map_reduce.execution.pipeline.step_marks import find_running_label
+from map_reduce.execution.pipeline.step_marks import ROWS_READ, find_running_label
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.work import Counts
@@ -165,7 +165,7 @@ class StepMeter:
             kept.setdefault(output.label.number, counts.records_out)
         else:
             kept.pop(output.label.number, None)  # it has only encoded items
-            records = counts.records_in - counts.records_reused
+            records = kept.pop(ROWS_READ.number, counts.records_in - counts.records_reused)
             for operation in feed.operations if self.has_shortcut else ():
                 kept[operation.label.number] = max(kept[operation.label.number], records)
             if not feed.input.stage:

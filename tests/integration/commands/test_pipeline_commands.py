@@ -82,7 +82,7 @@ def test_a_pipeline_is_cancelled_in_a_later_stage(server, command, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     counts = server.read([{"path": str(pipe)}]).count_by("path")
-    job = counts.map(lambda pair: Path(pair[0]).read_text()).sort().start()
+    job = counts.map_batches(lambda pairs: [Path(pairs[0][0]).read_text()], size=1).sort().start()
     with pipe.open("w"):  # returns when the second stage has opened it
         assert "stage 2 of 3" in command("jobs")
         assert "stage 2 of 3" in command("status")

@@ -224,7 +224,7 @@ function drawSteps(about) {
   };
   return [
     h("h2", {}, "Steps", about.state !== "done" && h("small", {}, "in finished tasks", asOf(about.at))),
-    h("div", { class: "stages steps" }, table(kinds, rows.map(([share, cells]) => order.map((at) => cell(share, cells[at], at))))),
+    h("div", { class: "steps" }, table(kinds, rows.map(([share, cells]) => order.map((at) => cell(share, cells[at], at))))),
     gaps.map((gap) => h("p", { class: "note next" }, sentence(gap))),
   ];
 }
