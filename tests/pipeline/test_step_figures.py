@@ -117,14 +117,14 @@ def test_the_step_that_waits_has_the_time(read, limits):
     assert step.share > 0.5
 
 
-def test_a_pipeline_shows_its_last_run(read, letters):
-    pipeline = read(letters).flat_map(twice)
+def test_a_pipeline_shows_its_last_run(read):
+    pipeline = read([1, 2, 3, 4]).flat_map(twice)
     assert "last run" not in pipeline.explain()
     pipeline.collect()
     lines = [line.split() for line in pipeline.explain().partition("last run")[2].splitlines()]
-    assert any(line[:2] == ["3", "read"] and "letters.txt" in line[-1] for line in lines)
-    assert ["1", "3", "6", "flat_map(twice)"] in [line[:4] for line in lines]
-    assert ["6", "collect()"] in [line[:2] for line in lines]
+    assert any(line[:1] == ["4"] and line[-5:] == "read a list of 4".split() for line in lines)
+    assert any(line[:3] == ["1", "4", "8"] and "flat_map(twice)" in line for line in lines)
+    assert any(line[:1] == ["8"] and "collect()" in line for line in lines)
 
 
 def test_work_from_the_cache_is_not_counted(read, calls):

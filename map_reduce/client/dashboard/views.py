@@ -175,7 +175,6 @@ def _steps_view(explanation: Explanation) -> JsonObject | None:
     if not steps:
         return None
     return {
-        "columns": step_table.COLUMNS,
         "rows": [(step.share, step_table.format_step_cells(step)) for step in steps],
         "gaps": step_table.describe_gaps(steps, has_reused=has_reused),
     }

@@ -49,6 +49,7 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
+from map_reduce.messages.tally import StepFigures
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
@@ -148,7 +149,11 @@ class StageSequence:
 
     @property
     def _earlier_tally(self) -> Tally:
-        return self._ends[-1].tally if self._ends else Tally(warnings=self._spec.warnings)
+        if self._ends:
+            return self._ends[-1].tally
+        names = () if self._spec.plan is None else self._spec.plan.source_names
+        reads = (StepFigures("read", number, f"read {name}") for number, name in enumerate(names))
+        return Tally(warnings=self._spec.warnings, steps=tuple(reads))
 
     @property
     def _current(self) -> Stage:

@@ -214,17 +214,15 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
 
 function drawSteps(about) {
   if (!about) return [];
-  const { columns, rows, gaps } = about;
-  const isTimed = rows[0][0] !== null;
-  const order = isTimed ? [0, 5, 1, 2, 3, 4] : [0, 5, 1, 2];
-  const kinds = order.map((at) => [columns[at], columns[at] === "name" ? "wide text" : "n"]);
-  const cell = (share, text, at) => {
-    if (columns[at] === "share") return h("div", { class: "share" }, text, h("div", { class: "took" }, h("i", { "--part": share })));
-    return text ? user(text) : null;
-  };
+  const { rows, gaps } = about;
+  const columns = [["step", "wide text"], ["items in", "n"], ["items out", "n"], ["time", "n"], ["share", "n"]].slice(0, rows[0][0] === null ? 3 : 5);
+  const cells = ([share, [number, taken, given, took, shareText, name]]) => [
+    user(number ? `${number}. ${name}` : name), taken || null, given || null, took || null,
+    h("div", { class: "share" }, h("div", { class: "took" }, h("i", { "--part": share })), h("span", {}, shareText)),
+  ].slice(0, columns.length);
   return [
     h("h2", {}, "Steps", about.state !== "done" && h("small", {}, "in finished tasks", asOf(about.at))),
-    h("div", { class: "steps" }, table(kinds, rows.map(([share, cells]) => order.map((at) => cell(share, cells[at], at))))),
+    h("div", { class: "steps" }, table(columns, rows.map(cells))),
     gaps.map((gap) => h("p", { class: "note next" }, sentence(gap))),
   ];
 }
