@@ -122,7 +122,9 @@ def test_a_pipeline_shows_its_last_run(read):
     assert "last run" not in pipeline.explain()
     pipeline.collect()
     lines = [line.split() for line in pipeline.explain().partition("last run")[2].splitlines()]
-    assert any(line[:1] == ["4"] and line[-5:] == "read a list of 4".split() for line in lines)
+    assert any(
+        line[:1] == ["4"] and line[-5:] == ["read", "a", "list", "of", "4"] for line in lines
+    )
     assert any(line[:3] == ["1", "4", "8"] and "flat_map(twice)" in line for line in lines)
     assert any(line[:1] == ["8"] and "collect()" in line for line in lines)
 

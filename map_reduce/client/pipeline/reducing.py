@@ -29,7 +29,7 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
         )
     pairs = steps.ItemStep(name, place, (last,), plan.MapItems(folding.with_one_key))
     whole, part = (partial(folding.fold, function, first) for first in (initial, ()))
-    return steps.ReduceStep(name, place, (pairs,), whole, part)
+    return steps.ReduceStep(name, place, (pairs,), whole, part, is_part=True)
 
 
 def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]) -> Any:

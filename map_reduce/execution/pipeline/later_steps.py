@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from map_reduce.errors import MapError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
-from map_reduce.execution.pipeline.fusion import ItemChain
+from map_reduce.execution.pipeline.fusion import ItemChain, StepCount
 from map_reduce.execution.pipeline.packing import unpack_items
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.reduce.output_writer import ResultWriter
@@ -67,6 +67,7 @@ class LaterStepsWriter(ResultWriter):
         steps: a chain whose pairs have the items as values; None defers all items.
         combiner: the reducer of the next shuffle, if that gets the steps' items as they are.
         note_life: tells the node that the task makes progress, since one key can have many items.
+        count: gets the number of the items that the reduce gives.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class LaterStepsWriter(ResultWriter):
         steps: ItemChain | None,
         combiner: Reducer | None,
         note_life: Callable[[], None],
+        count: StepCount,
     ) -> None:
         super().__init__(Path(), digests=False)
         self._output = output
@@ -83,6 +85,7 @@ class LaterStepsWriter(ResultWriter):
         self._steps = steps
         self._combiner = combiner
         self._note_life = note_life
+        self._count = count
         self._spent_s = 0.0
         self._items_in = 0
         self._results_at_a_time = 1
@@ -100,6 +103,7 @@ class LaterStepsWriter(ResultWriter):
 
     def _pass_on(self, keys: list[Any], values: list[Any]) -> None:
         values = unpack_items(values) if self._form.is_packed else values
+        self._count.items_out += len(values)
         items = zip(keys, values, strict=True) if self._form.has_keys else iter(values)
         if self._steps is not None:
             pairs = self._steps.many(self._while_quick(items))

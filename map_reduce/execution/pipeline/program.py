@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, TypeVar
@@ -15,6 +15,8 @@ from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
+from map_reduce.execution.pipeline.step_marks import running_as
+from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
@@ -38,6 +40,15 @@ class PipelineProgram(StagedFunctions):
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
         self.plan = pipeline
         self._stage: _StageProgram | None = None  # the last one that this process has worked for
+
+    @cached_property
+    def _step_map(self) -> StepMap:
+        return StepMap(self.plan)
+
+    def make_meter(self, task: StageTask) -> StepMeter:
+        stage = self.plan.stages[task.stage - 1]
+        feed = None if task.input is None else stage.feeds[task.input]
+        return StepMeter(self._step_map, stage, feed)
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         if self._stage is None or self._stage.number != task.stage:
@@ -131,6 +142,8 @@ class _StageProgram:
             feed = self._stage.feeds[task.input]
             if not (feed.input.stage and self._stages[feed.input.stage - 1].later):
                 functions = functions._replace(ready_made=_find_ready_made(feed.operations, output))
+        if task.meter is not None:
+            task.meter.has_shortcut = functions.ready_made is not None
         return functions._replace(
             step=output.label if output.label.text else None, managed=self._managed
         )
@@ -146,7 +159,8 @@ class _StageProgram:
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():
-                one = self._fuse(output.operations, fusion.AS_VALUES, task, True).one
+                steps = self._fuse(output.operations, fusion.AS_VALUES, task, True)
+                one = _watched(fusion.transform(tuple, output.label, steps), task).one
                 functions = LoadedFunctions(
                     mapper, lambda key, values: map(itemgetter(1), one((key, values))), None
                 )
@@ -183,7 +197,12 @@ class _StageProgram:
             needs_copies=isinstance(output, plan.ReduceGroups) and _calls_functions(output.reduce),
         )
         writer = _choose_writer(self._stage)(path, digests)
-        return later_steps.LaterStepsWriter(writer, form, steps, later.combiner, task.note_life)
+        count = fusion.StepCount(output.label)
+        if task.meter is not None:
+            task.meter.watch([count])
+        return later_steps.LaterStepsWriter(
+            writer, form, steps, later.combiner, task.note_life, count
+        )
 
     def _sort_functions(
         self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask
@@ -224,7 +243,8 @@ class _StageProgram:
         load = partial(
             BroadcastJoin, operation, _written_key(side), task.outputs[stage], side.packs
         )
-        probe, lookup, check = self._once(stage, load).begin_task(operation)
+        table = running_as(operation.label, lambda: self._once(stage, load))()
+        probe, lookup, check = table.begin_task(operation)
         if lookup is None or task.note_step:
             chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
         else:
@@ -275,7 +295,7 @@ class _StageProgram:
 
                     function = placed_items.adapt(operation, function)
                 chain = put_before(_traced(function, label, task), label, chain)
-        return chain
+        return _watched(chain, task)
 
     def _item_function(
         self, operation: plan.ItemOperation, task: StageTask
@@ -359,6 +379,13 @@ def _find_figure_fields(function: plan.PlanFunction) -> FigureFields | None:
     is_single = not isinstance(key, tuple)
     fields = FigureFields((key,) if is_single else key, is_single, values)
     return fields if {*map(type, fields.all)} == {str} else None
+
+
+def _watched(chain: ItemChain, task: StageTask) -> ItemChain:
+    """Return the chain, whose counts are from now on included in the attempt's figures."""
+    if task.meter is not None:
+        task.meter.watch(chain.counts)
+    return chain
 
 
 def _traced(
