@@ -20,6 +20,7 @@ def logged(function):
     return wrapper
 decorated = logged(get_a)
 peek = locals
+def spy(): return len(__import__("sys")._getframe(1).f_locals["row"])
 NAME = "d"
 """
 
@@ -43,6 +44,7 @@ PROVED = {
 }
 
 UNPROVED = [
+    "spy()",
     *("row", "len(row)", "row[NAME]", 'f"{row}"', "{**row}", "[*row.values()]", "bool(row)"),
     *(
         "whole(row)",

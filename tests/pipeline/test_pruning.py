@@ -11,6 +11,8 @@ from map_reduce.client.pipeline import pruning
 from map_reduce.errors import InputUnreadableError
 from map_reduce.jobs.scheduling import stages
 
+pytestmark = pytest.mark.long
+
 pa = pytest.importorskip("pyarrow")
 pq = pytest.importorskip("pyarrow.parquet")
 

@@ -8,6 +8,7 @@ from decimal import Decimal
 import pytest
 
 from map_reduce import Csv, Parquet, reducers
+from map_reduce.client.pipeline import pruning
 from map_reduce.jobs.scheduling import stages
 
 duckdb = pytest.importorskip("duckdb")
@@ -121,7 +122,9 @@ def check_tables(server, seed, folder, format):
     ],
 )
 def test_joins_and_aggregates_are_those_of_sql(server, tmp_path, monkeypatch, format, seeds):
+    choices = [pruning.prune_columns, lambda last, *_, **__: last]
     for seed in seeds:
+        monkeypatch.setattr(pruning, "prune_columns", choices[seed // 2 % 2])
         monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1 if seed % 2 else 1 << 20)
         (folder := tmp_path / str(seed)).mkdir()
         check_tables(server, 2 * seed + (format == "csv"), folder, format)

@@ -25,6 +25,7 @@ _FRAME_WORDS = frozenset(
     (
         *(reader.__name__ for reader in _FRAME_READERS),
         *("breakpoint", "set_trace", "currentframe", "inspect", "f_locals", "capture_locals"),
+        "query",  # that of pandas finds @row in its caller's frame
     )
 )
 """Code with one of these names may reach the item without naming its variable."""
@@ -87,6 +88,9 @@ def _is_readable(function: Any, argument: int) -> bool:
         *(function.__defaults__ or ()),
         *(function.__kwdefaults__ or {}).values(),
     )
+    helpers = (value.__code__ for value in values if type(value) is FunctionType)
+    if any("f_locals" in _list_names(code) for code in helpers):
+        return False
     return _FRAME_WORDS.isdisjoint(names) and {*map(id, values)}.isdisjoint(map(id, _FRAME_READERS))
 
 

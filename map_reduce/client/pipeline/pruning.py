@@ -18,7 +18,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, cast
 
 from msgspec.structs import asdict, replace
@@ -92,19 +92,27 @@ class _Pruner:
         self._takers = Counter(earlier for step in ordered for earlier in step.inputs)
         self._input_needs: dict[Step, list[Need]] = {}
         self._reads = [step for step in ordered if isinstance(step, steps.ReadStep)]
-        self._columns: dict[Step, ColumnNames] = {
-            read: () for read in self._reads if not all(map(_is_table, read.sources))
-        }
         fields = (asdict(step) for step in ordered)
         sent = ("operation", "key", "keys", "reduce", "combine")
         self._functions = FunctionNeeds(own.get(name) for own in fields for name in sent)
+
+    @cached_property
+    def _columns(self) -> dict[Step, ColumnNames]:
+        """The columns of each step, as far as they come from tables; () if they are unknown."""
+        known: dict[Step, ColumnNames] = {
+            read: () for read in self._reads if not all(map(_is_table, read.sources))
+        }
+        for step in self._steps:
+            find_columns(step, known)
+        return known
 
     def find_needs(self, of_action: Need) -> None:
         self.needs[self._steps[-1]] = of_action
         for step in reversed(self._steps):
             passed = self._pass_need(step, self.needs[step])
             self._input_needs[step] = [
-                {**self._find_own_need(step, side), **need} for side, need in enumerate(passed)
+                need if () in need else {**self._find_own_need(step, side), **need}
+                for side, need in enumerate(passed)
             ]
             for earlier, need in zip(step.inputs, self._input_needs[step], strict=True):
                 self.needs[earlier].update(need)
@@ -132,7 +140,7 @@ class _Pruner:
         if () in paths:
             return {(): by}
         function = getattr(getattr(step, "operation", None), "function", None)
-        assigned = function.names if isinstance(function, rows.AssignColumns) else ()
+        assigned = function.names[:-1] if isinstance(function, rows.AssignColumns) else ()
         need = dict.fromkeys(paths, by)
         for path in paths:
             if isinstance(name := path[-1], str) and name not in assigned:
@@ -181,16 +189,15 @@ class _Pruner:
             return {}
         if known:
             return {path: f"{by}, whose rows have no column {name!r}"}
-        reads = (one for one in steps.in_running_order(step) if isinstance(one, steps.ReadStep))
-        names = [column for read in reads for column in self._find_columns(read)]
+        names = [column for read in self._reads for column in self._columns[read]]
         return {(*path, close): by for close in get_close_matches(name, names, 1)}
 
     def _find_columns(self, step: Step) -> ColumnNames:
         """Return the columns of a step's rows, or of both rows of its pairs; () if unknown."""
         if isinstance(step, steps.JoinStep) and step.how not in ("semi", "anti"):
-            left, right = (find_columns(side, self._columns) for side in step.inputs)
+            left, right = (self._columns[side] for side in step.inputs)
             return (*left, *right) if left and right else ()
-        return find_columns(step, self._columns)
+        return self._columns[step]
 
     def rewrite(self, *, narrows: bool) -> Step:
         sources = self._prune_sources()
@@ -221,7 +228,7 @@ class _Pruner:
         """Return the columns that the rows of a step still have, and that nothing needs."""
         if not all(map(_is_column, need)):
             return ()
-        names = [name for name in find_columns(step, self._columns) if name not in gone]
+        names = [name for name in self._columns[step] if name not in gone]
         return _choose_unseen(names, need)
 
     def _prune_sources(self) -> dict[steps.SourceFacts, PrunedSource]:
@@ -237,7 +244,7 @@ class _Pruner:
             if not _is_column(path):
                 return PrunedSource(source, (), f"all columns, for {by}")
         is_alone = len(reads[0].sources) == 1
-        names = self._find_columns(reads[0]) if is_alone else source.column_names()
+        names = self._columns[reads[0]] if is_alone else source.column_names()
         unread = _choose_unseen(names, need)
         if not unread:
             return PrunedSource(source, (), "all columns")
