@@ -49,6 +49,7 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
+from map_reduce.messages.tally import StepFigures
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Every node fetches a broadcast, and every worker unpickles it."""
@@ -141,13 +142,18 @@ class StageSequence:
             calls=stage.calls,
             label=self._label,
             is_intermediate=not self.is_last,
+            reduces_quickly=stage.reduces_quickly,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks
 
     @property
     def _earlier_tally(self) -> Tally:
-        return self._ends[-1].tally if self._ends else Tally(warnings=self._spec.warnings)
+        if self._ends:
+            return self._ends[-1].tally
+        names = () if self._spec.plan is None else self._spec.plan.source_names
+        reads = (StepFigures("read", number, f"read {name}") for number, name in enumerate(names))
+        return Tally(warnings=self._spec.warnings, steps=tuple(reads))
 
     @property
     def _current(self) -> Stage:
@@ -181,6 +187,10 @@ class StageSequence:
                 from map_reduce.jobs.scheduling import call_tasks, joined_splits
 
                 return tuple(joined_splits.join_splits(splits, call_tasks.JOINED_BYTES_MAX))
+            if stage.joined_bytes and self._spec.cache is None and len(splits) > 1:
+                from map_reduce.jobs.scheduling import joined_splits
+
+                return tuple(joined_splits.join_splits(splits, stage.joined_bytes))
             return splits
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
