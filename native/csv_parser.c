@@ -12,7 +12,8 @@ typedef struct {
     PyObject_HEAD
     CsvText dialect;      /* without a text */
     char encoding[32];    /* empty for UTF-8 */
-    PyObject *names;      /* a tuple of str; empty if rows can have any number of cells */
+    PyObject *names;      /* a tuple of str, with None for skipped cells; empty if rows can have any number of cells */
+    PyObject *keys;       /* the names without None */
     PyObject *headers;    /* a tuple of rows to stop at, each a tuple of str */
     PyObject *template;   /* NULL if rows are lists */
     int is_busy;          /* a codec or a finalizer can run Python code, which must not use the arrays below */
@@ -35,13 +36,34 @@ unescaped_text(const CsvCell *cell, const char *encoding)
     return text;
 }
 
-/* Put the texts of ``count`` cells into ``parser->texts``. Returns how many it has made; if fewer, an exception. */
+static inline int
+is_skipped(const CsvParser *parser, Py_ssize_t at)
+{
+    return parser->keys != parser->names && PyTuple_GET_ITEM(parser->names, at) == Py_None;
+}
+
+static inline int
+is_ascii_cell(const CsvCell *cell)
+{
+    unsigned char bits = 0;
+    for (ptrdiff_t at = 0; at < cell->length; at++) {
+        bits |= (unsigned char)cell->start[at];
+    }
+    return bits < 128;
+}
+
+/* Put the texts of ``count`` cells into ``parser->texts``; None for a skipped cell that is certainly valid. Returns how
+ * many it has made; if fewer, an exception. */
 static Py_ssize_t
 decode_cells(CsvParser *parser, Py_ssize_t count, const char *end)
 {
     const char *encoding = parser->encoding[0] ? parser->encoding : NULL;
     for (Py_ssize_t at = 0; at < count; at++) {
         const CsvCell *cell = &parser->cells[at];
+        if (is_skipped(parser, at) && is_ascii_cell(cell)) {
+            parser->texts[at] = Py_NewRef(Py_None);
+            continue;
+        }
         parser->texts[at] = cell->is_escaped
             ? unescaped_text(cell, encoding)
             : cached_text(&parser->cache, &parser->misses[at], cell->start, cell->length, end, encoding);
@@ -58,6 +80,7 @@ are_equal(PyObject *text, PyObject *other)
     return PyUnicode_GET_LENGTH(text) == PyUnicode_GET_LENGTH(other) && PyUnicode_Compare(text, other) == 0;
 }
 
+/* Whether the row can be a header. Python decides that if it depends on skipped cells. */
 static int
 is_header(const CsvParser *parser, Py_ssize_t count)
 {
@@ -67,7 +90,7 @@ is_header(const CsvParser *parser, Py_ssize_t count)
             continue;
         }
         Py_ssize_t at = 0;
-        while (at < count && are_equal(parser->texts[at], PyTuple_GET_ITEM(header, at))) {
+        while (at < count && (is_skipped(parser, at) || are_equal(parser->texts[at], PyTuple_GET_ITEM(header, at)))) {
             at++;
         }
         if (at == count) {
@@ -85,6 +108,19 @@ new_list(PyObject *const *items, Py_ssize_t count)
         PyList_SET_ITEM(list, at, Py_NewRef(items[at]));
     }
     return list;
+}
+
+/* Move the texts of the cells that are not skipped to the front, in their order. */
+static void
+put_kept_first(CsvParser *parser, Py_ssize_t count)
+{
+    for (Py_ssize_t at = 0, kept = 0; at < count; at++) {
+        if (!is_skipped(parser, at)) {
+            PyObject *text = parser->texts[at];
+            parser->texts[at] = parser->texts[kept];
+            parser->texts[kept++] = text;
+        }
+    }
 }
 
 /* Append the next row of the text to ``rows``, and move on. 1: it is done; 0: Python must read the row, or the text
@@ -108,8 +144,11 @@ append_row(CsvParser *parser, CsvText *text, PyObject *rows)
         }
     }
     else if (!is_header(parser, count)) {
+        if (parser->keys != parser->names) {
+            put_kept_first(parser, count);
+        }
         PyObject *row = parser->template == NULL ? new_list(parser->texts, count)
-                                                 : new_row(parser->template, parser->names, parser->texts);
+                                                 : new_row(parser->template, parser->keys, parser->texts);
         status = row == NULL || PyList_Append(rows, row) < 0 ? -1 : 1;
         Py_XDECREF(row);
         text->at = rest.at;
@@ -164,6 +203,26 @@ is_tuple_of_str(PyObject *items)
     return is_right;
 }
 
+/* The names of dicts that are not None: the same tuple if that is all. NULL: an exception. */
+static PyObject *
+new_keys(PyObject *names, int is_named)
+{
+    Py_ssize_t width = is_named && PyTuple_CheckExact(names) ? PyTuple_GET_SIZE(names) : 0, count = 0;
+    for (Py_ssize_t at = 0; at < width; at++) {
+        count += PyTuple_GET_ITEM(names, at) != Py_None;
+    }
+    if (count == width) {
+        return Py_NewRef(names);
+    }
+    PyObject *keys = PyTuple_New(count);
+    for (Py_ssize_t at = 0, kept = 0; keys != NULL && at < width; at++) {
+        if (PyTuple_GET_ITEM(names, at) != Py_None) {
+            PyTuple_SET_ITEM(keys, kept++, Py_NewRef(PyTuple_GET_ITEM(names, at)));
+        }
+    }
+    return keys;
+}
+
 /* Fill in the dialect from a separator as in messages/splits.py. 0: ValueError is set. */
 static int
 set_separator(CsvText *dialect, const char *separator)
@@ -187,7 +246,7 @@ parser_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
     CsvText dialect = {0};
     if (!PyArg_ParseTuple(args, "spsOpO!", &separator, &dialect.is_quoted, &encoding, &names, &is_named, &PyTuple_Type,
                           &headers)
-        || !set_separator(&dialect, separator) || !is_tuple_of_str(names)) {
+        || !set_separator(&dialect, separator)) {
         return NULL;
     }
     for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(headers); at++) {
@@ -195,15 +254,23 @@ parser_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
             return NULL;
         }
     }
+    PyObject *keys = new_keys(names, is_named);
+    if (keys == NULL || !is_tuple_of_str(keys)) {
+        Py_XDECREF(keys);
+        return NULL;
+    }
     Py_ssize_t width = PyTuple_GET_SIZE(names);
     if (is_named && width == 0) {
+        Py_DECREF(keys);
         PyErr_SetString(PyExc_ValueError, "dicts need names");
         return NULL;
     }
     CsvParser *parser = (CsvParser *)type->tp_alloc(type, 0);
     if (parser == NULL) {
+        Py_DECREF(keys);
         return NULL;
     }
+    parser->keys = keys;
     parser->dialect = dialect;
     PyOS_snprintf(parser->encoding, sizeof parser->encoding, "%s", strcmp(encoding, "utf-8") ? encoding : "");
     parser->names = Py_NewRef(names);
@@ -216,7 +283,7 @@ parser_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
         Py_DECREF(parser);
         return PyErr_NoMemory();
     }
-    if (is_named && (parser->template = new_row_template(names)) == NULL) {
+    if (is_named && (parser->template = new_row_template(keys)) == NULL) {
         Py_CLEAR(parser);
     }
     return (PyObject *)parser;
@@ -228,6 +295,7 @@ parser_dealloc(CsvParser *parser)
     PyTypeObject *type = Py_TYPE(parser);
     clear_text_cache(&parser->cache);
     Py_DECREF(parser->names);
+    Py_DECREF(parser->keys);
     Py_DECREF(parser->headers);
     Py_XDECREF(parser->template);
     PyMem_Free(parser->cells);

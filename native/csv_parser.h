@@ -1,7 +1,7 @@
 /* Makes dicts or lists of the plain rows of CSV (csv_cells.h).
  *
  * It stops before any other row: one that is not plain, has a wrong number of cells, repeats the header, or cannot be
- * decoded. readers/csv/rows.py has the rules and messages for those.
+ * decoded. readers/csv/rows.py has the rules and messages for those. A column whose name is None is only checked.
  */
 
 #ifndef MAP_REDUCE_CSV_PARSER_H

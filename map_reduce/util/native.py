@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns
 
-VERSION = 22
+VERSION = 23
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -254,14 +254,14 @@ class Compiled(CompiledColumns, Protocol):
         separator: str,
         quoted: bool,
         encoding: str,
-        columns: tuple[str, ...],
+        columns: tuple[str | None, ...],
         named: bool,
         headers: tuple[tuple[str, ...], ...],
         /,
     ) -> CompiledCsvParser:
         """Return a parser that stops at rows that equal one of ``headers``. The other arguments are
         as in :class:`~map_reduce.messages.splits.Rows`. Raises ValueError if the separator is
-        unusual, or if named rows have no columns."""
+        unusual, or if named rows have no columns. Dicts lack the columns whose name is None."""
 
     def arrow_values(
         self, kind: str, width: int, scale: int, made: type | None, offset: int, rows: int,

@@ -12,6 +12,7 @@ import warnings
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from map_reduce.errors import InputError
 from map_reduce.messages.splits import Rows, TextFormat
@@ -90,6 +91,8 @@ def test_rows_numbers_warnings_and_errors_are_those_of_the_python_code(monkeypat
         columns = NAMES[:width] if named or draw.random() < 0.5 else ()
         header = ("X", *columns[1:]) if named and draw.random() < 0.5 else ()
         rows = Rows("csv", separator, columns, named, quoted=draw.random() < 0.8, header=header)
+        if draw.random() < 0.4:
+            rows = replace(rows, unread=tuple(draw.sample(NAMES, draw.randint(1, 3))))
         format = TextFormat(encoding, draw.choice(["strict", "strict", "replace"]), rows=rows)
         data = hostile_text(draw, separator, width, encoding)
         case = data, format, draw.choice([5, 60, 10_000]), draw.random() < 0.7

@@ -33,7 +33,7 @@ def write(path, rows):
     return Csv(path, types={name: int for name, cell in rows[0].items() if type(cell) is int})
 
 
-@pytest.fixture(params=["parquet"])
+@pytest.fixture(params=["parquet", "csv"])
 def ending(request):
     return request.param
 
@@ -92,7 +92,7 @@ def draw_pipeline(chance, sales, shops):
             sales.sample(0.5, seed=1),
             sales.sort("note").limit(9),
             sales.distinct(["id", "city"]),
-            sales.concat(sales.filter(lambda row: "x" in row or row["id"] > 3)),
+            sales.concat(sales.filter(lambda row: "day" not in row or row["id"] > 3)),
         ]
     )
     right = shops.filter(chance.choice([lambda row: row["size"] > 4, lambda row: False]))
@@ -194,6 +194,14 @@ def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
     ids = read(Csv(tmp_path / "a.csv", types={"n": int}, encoding="utf-8")).select("id")
     with pytest.raises(Exception, match=problem):
         ids.collect()
+
+
+def test_with_types_a_row_of_empty_cells_has_missing_values(read, tmp_path):
+    (path := tmp_path / "a.csv").write_text("id,text\n1,a\n,\n\n2,b\n")
+    rows = read(Csv(path, types={"id": int, "text": str})).collect()
+    assert [tuple(row.values()) for row in rows] == [(1, "a"), (None, None), (2, "b")]
+    assert read(Csv(path, types="infer")).count() == 3
+    assert read(Csv(path, columns=["id"])).count() == 2
 
 
 def test_rows_of_csv_are_blank_or_headers_by_all_their_cells(read, tmp_path):

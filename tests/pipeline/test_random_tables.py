@@ -54,8 +54,6 @@ def draw_table(chance, database, name, folder, format):
         [None if chance.random() < missing else DRAWS[kind](chance) for kind in types.values()]
         for _ in range(chance.choice([0, 1, 5, 30, 30, 60]))
     ]
-    if format == "csv":  # a row of empty cells counts as a blank line
-        rows = [row for row in rows if row.count(None) < len(row)]
     columns = ", ".join(f"{column} {SQL_TYPES[kind]}" for column, kind in types.items())
     database.execute(f"CREATE TABLE {name} ({columns})")
     if rows:

@@ -6,7 +6,7 @@ go to ``rows.py``, which has all rules and messages; then the compiled parser go
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK
@@ -67,12 +67,16 @@ def read_csv_batches(
 
 
 def create_parser(
-    lines: Lines, columns: tuple[str, ...], headers: Iterable[list[str]]
+    lines: Lines,
+    columns: tuple[str, ...],
+    headers: Iterable[list[str]],
+    skipped: Collection[str] = (),
 ) -> CompiledCsvParser | None:
     """Return the compiled parser for a text, or None if there is none for its format.
 
     Args:
         headers: rows that are not records.
+        skipped: columns that the rows do not get.
     """
     rows, encoding = lines.format.rows, lines.ends.encoding
     if (
@@ -82,9 +86,10 @@ def create_parser(
     ):
         return None
     stops = tuple(map(tuple, headers))
+    names = tuple(None if name in skipped else name for name in columns)
     try:
         return compiled.CsvParser(
-            rows.separator or ",", rows.quoted, encoding, columns, rows.named, stops
+            rows.separator or ",", rows.quoted, encoding, names, rows.named, stops
         )
     except ValueError:
         return None

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain, pairwise, repeat
+from itertools import chain, compress, pairwise, repeat
 from operator import add
 from typing import Any
 
@@ -164,12 +164,17 @@ class CsvReader:
         self._header = [*rows.header] if self._names and rows.header else None
         self._has_warned = False
         self._has_rows = False
-        self._to_dicts = _dict_builder(self._columns)
+        self._keeps_empty = bool(rows.cells and (rows.cells.types or rows.cells.is_inferred))
+        self._skipped = frozenset[str]()
         self._typed = None
         if rows.cells is not None and rows.columns:
             from map_reduce.readers.csv.typed_rows import TypedRows  # late: many jobs read text
 
             self._typed = TypedRows(lines, rows.cells)
+        if rows.unread and rows.named and rows.columns:
+            unread = frozenset(rows.unread if self._typed is None else self._typed.unconverted)
+            self._skipped = unread - {rows.columns[0]} if unread >= {*rows.columns} else unread
+        self._to_dicts = _dict_builder(self._columns, self._skipped)
 
     def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
         """Do what :meth:`RecordKind.read` does."""
@@ -187,9 +192,8 @@ class CsvReader:
         pending: list[Any] = []  # lines whose first row may be incomplete
         first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
-        parser = create_parser(
-            self._lines, self._columns, filter(None, (self._names, self._header))
-        )
+        headers = filter(None, (self._names, self._header))
+        parser = create_parser(self._lines, self._columns, headers, self._skipped)
         batches = read_csv_batches(self._lines, pieces, first_line, parser, lambda: bool(pending))
         for numbers, lines, bytes_in, is_parsed in batches:
             if is_parsed:
@@ -362,13 +366,13 @@ class CsvReader:
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:
-        """Finish one row. Returns None for an empty one, which can have separators."""
+        """Finish one row. Returns None for an empty one; without types, that includes ``,,,``."""
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
         width = len(self._columns)
         is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
         if (
-            not (any(row) or is_empty_cell)
+            not (any(row) or is_empty_cell or (self._keeps_empty and len(row) > 1))
             or row in (self._names, self._header)
             or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
         ):
@@ -424,14 +428,21 @@ def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
 
 
 @lru_cache(maxsize=16)
-def _dict_builder(columns: tuple[str, ...]) -> Callable[[list[list[str]]], list[dict[str, str]]]:
+def _dict_builder(
+    columns: tuple[str, ...], skipped: frozenset[str] = frozenset()
+) -> Callable[[list[list[str]]], list[dict[str, str]]]:
     """A function that turns rows into dicts. Generated code is fastest in Python, but slow to
     compile for very many columns. It contains no text from the file."""
+    kept = [name not in skipped for name in columns]
     if not 0 < len(columns) <= COLUMNS_IN_CODE_MAX:
+        if skipped:
+            return lambda rows: [dict(compress(zip(columns, r, strict=True), kept)) for r in rows]
         return lambda rows: [dict(zip(columns, row, strict=True)) for row in rows]
     names = [f"name_{at}" for at in range(len(columns))]
     cells = [f"cell_{at}" for at in range(len(columns))]
-    items = ", ".join(f"{name}: {cell}" for name, cell in zip(names, cells, strict=True))
+    items = ", ".join(
+        f"{name}: {cell}" for name, cell in compress(zip(names, cells, strict=True), kept)
+    )
     source = f"lambda rows: [{{{items}}} for ({', '.join(cells)},) in rows]"
     make: Any = eval(f"lambda {', '.join(names)}: {source}", {})
     return make(*columns)  # type: ignore[no-any-return]

@@ -60,6 +60,9 @@ def find_columns(rules: CellRules, names: Sequence[str], path: str) -> dict[str,
 class TypedRows:
     """Converts and selects the cells of one text.
 
+    Attributes:
+        unconverted: the unread columns that it does not check, so that its rows can lack them.
+
     Raises:
         InputUnreadableError: the text lacks a column that the user has named.
     """
@@ -75,6 +78,17 @@ class TypedRows:
             for name, column in _match_types(rules, names, spelled, lines.path).items()
             if not rules.columns or name in self._selected.values()
         }
+        unread = {*lines.format.rows.unread}
+        if unread >= {*(rules.columns or names)}:
+            unread = set()
+        self._selected = {name: own for name, own in self._selected.items() if name not in unread}
+        self._dropped = set() if rules.columns else unread & {*names}
+        self.unconverted = {
+            name
+            for name in self._dropped
+            if name not in self._types or self._types[name].type == "str"
+        }
+        self._dropped -= self.unconverted
         self._readers = {
             name: CellReader(
                 column,
@@ -83,6 +97,7 @@ class TypedRows:
                 function=_find_function(column),
             )
             for name, column in self._types.items()
+            if name not in self.unconverted
         }
 
     @property
@@ -110,7 +125,7 @@ class TypedRows:
         for name, reader in self._readers.items():
             texts = list(map(itemgetter(name), rows))
             values, can_have_misfits = reader.read(texts)
-            if values is not texts:
+            if values is not texts and name not in self._dropped:
                 changed[name] = values
             for at, value in enumerate(values) if can_have_misfits else ():
                 if type(value) is Misfit:
@@ -125,6 +140,9 @@ class TypedRows:
         for name, values in changed.items():
             for row, value in zip(rows, values, strict=True):
                 row[name] = value
+        for name in self._dropped:
+            for row in rows:
+                del row[name]
         for at, record in bad.items():
             rows[at] = record
         return rows
@@ -139,7 +157,8 @@ class TypedRows:
         if {*text}.isdisjoint("123456789"):
             reason += f". If it means that there is no value, pass missing=[{shown(text.strip())}]"
         separator = self._lines.format.rows.separator or ","
-        line = separator.join(_quote(cell, separator[0]) for cell in row.values())
+        cells = (row.get(name, "…") for name in self._lines.format.rows.columns)
+        line = separator.join(_quote(cell, separator[0]) for cell in cells)
         return bad_record(self._lines, number, line, reason)
 
 

@@ -119,13 +119,15 @@ def test_a_cell_that_does_not_fit_is_a_bad_record(server: ServerInterface, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("text", "values"),
-    [("a,b\n1,x\n,\n,y\n", [1, None]), ('a\n1\n\n""\n3\n', [1, None, 3])],
+    ("text", "values", "untyped"),
+    [("a,b\n1,x\n,\n\n,y\n", [1, None, None], 2), ('a\n1\n\n""\n3\n', [1, None, 3], 3)],
 )
-def test_types_do_not_change_which_rows_are_empty(tmp_path: Path, text: str, values: Any) -> None:
+def test_with_types_empty_cells_are_a_row(
+    tmp_path: Path, text: str, values: Any, untyped: int
+) -> None:
     path = write(tmp_path, text)
     assert [row["a"] for row in rows_of(Csv(path, types={"a": int}))] == values
-    assert len(rows_of(Csv(path))) == len(values)
+    assert len(rows_of(Csv(path))) == untyped
 
 
 def test_the_error_of_a_function_names_it(tmp_path: Path) -> None:

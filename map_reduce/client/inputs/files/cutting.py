@@ -129,10 +129,9 @@ class TextBlock(msgspec.Struct, frozen=True):
     def records(self, bytes_max: int, *, typed: bool = False) -> list[tuple[Any, Any, str, int]]:
         """Return the first records with their keys, file and number, without those that cannot be
         decoded. Rows of CSV have all cells as text, unless ``typed``."""
-        format = self.format
-        if not typed:
-            rows = msgspec.structs.replace(format.rows, cells=None)
-            format = msgspec.structs.replace(format, rows=rows)
+        cells = self.format.rows.cells if typed else None
+        rows = msgspec.structs.replace(self.format.rows, cells=cells, unread=())
+        format = msgspec.structs.replace(self.format, rows=rows)
         lines = Lines(self.path, format, self.start, keep_bad=True, is_sample=True)
         kind = get_record_kind(self.format)
         data = self.data[:bytes_max] if kind.is_text and kind.unit else self.data
