@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,12 @@ from store_servers import HdfsServer, nothing_kept, web_server
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.pipeline import saving
+from map_reduce.client.results.destinations import open_destination
+from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
+from map_reduce.execution.pipeline.staging import StagingWriter
+from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
 from map_reduce.messages import Split
 from map_reduce.readers.storage import connections, range_reader, time_limits
@@ -164,4 +170,30 @@ def test_addresses_by_hadoops_own_library(
     (tmp_path / "logs" / "a b.txt").write_bytes(TEXT + b"!")
     with pytest.raises(InputChangedError, match=r"a b\.txt has changed"):
         read(splits)
+    connections.disconnect()
+
+
+def test_staged_files_are_renamed(
+    hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create(self: LocalHadoop, path: str, **options: Any) -> Any:
+        self.create_dir(path.rpartition("/")[0])  # as Hadoop does
+        return self._files.open_output_stream(path, **options)
+
+    connections.disconnect()
+    monkeypatch.setattr(pyarrow_fs, "HadoopFileSystem", LocalHadoop)
+    monkeypatch.setitem(sys.modules["fsspec.registry"]._registry, "hdfs", HadoopFileSystem)
+    monkeypatch.setattr(LocalHadoop, "folder", str(tmp_path))
+    monkeypatch.setattr(LocalHadoop, "open_output_stream", create, raising=False)
+    address, session = "hdfs://node:8020/out", Mock()
+    with saving.staging_in(address, None, SaveOptions(), None, session) as staging:
+        for letter in b"a", b"b":  # only the second attempt counts
+            writer = StagingWriter(
+                staging, lambda path, _: TextWriter(path, "lines"), tmp_path / "output", False
+            )
+            writer.add(1, letter * 100_000)
+            part = writer.finish()
+        assert part.is_staged
+        saving.save_parts([part], open_destination(address), "lines", session)
+    assert [path.read_bytes() for path in (tmp_path / "out").iterdir()] == [b"b" * 100_000]
     connections.disconnect()
