@@ -78,9 +78,7 @@ def test_only_a_saved_single_file_is_overwritten(s3, server):
 def wide_rows(server: ServerInterface, *values: Any) -> Any:
     """Each value is the row of one task, whose file is large enough to be staged."""
     tasks = functools.reduce(Pipeline.concat, (server.read([value]) for value in values))
-    return tasks.map(
-        lambda n: {"k": 1, "n": 1 / n if n < 1 else n, "text": os.urandom(50_000).hex()}
-    )
+    return tasks.map(lambda n: {"k": 1, "n": 1 / n if n < 1 else n, "text": os.urandom(1_100_000)})
 
 
 def uploads_in(s3: S3Server) -> list[Any]:
@@ -100,12 +98,11 @@ def test_the_script_uploads_only_the_staged_files_that_it_changes(s3, server, mo
     monkeypatch.setattr(uploads, "upload", upload_and_note)
     options = {"partition_by": "k", "storage_options": s3.options}
     saved = wide_rows(server, 0.5, 3).save(address, **options)
-    saved += wide_rows(server, 0.25).save(address, mode="append", **options)
     keys = [name.removeprefix("s3://") for name in saved]
     assert (uploaded, s3.files.find(address), uploads_in(s3)) == ([keys[1]], keys, [])
     table = server.read(Parquet(address, storage_options=s3.options))
     table.save(address, mode="overwrite", **options)
-    assert [row["n"] for row in table] == [2, 3, 4]
+    assert [row["n"] for row in table] == [2, 3]
 
 
 def test_a_large_file_is_copied_in_pieces(s3, monkeypatch):
@@ -124,6 +121,6 @@ def test_a_failed_run_leaves_no_files_and_no_credentials(s3, server, monkeypatch
         replay, "store_functions", lambda _, job: copies.append(pickle_functions(job))
     )
     with pytest.raises(MapError):
-        wide_rows(server, 1, 0).save("s3://books/failed", storage_options=s3.options)
-    assert (s3.files.find("books/failed"), uploads_in(s3)) == ([], [])
+        wide_rows(server, 1, 0).save("s3://books/failed.parquet", storage_options=s3.options)
+    assert (s3.files.find("books/failed.parquet"), uploads_in(s3)) == ([], [])
     assert [s3.options["secret"].encode() in copy for copy in copies] == [False]

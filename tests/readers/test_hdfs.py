@@ -27,7 +27,7 @@ from map_reduce.client.pipeline import saving
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
-from map_reduce.execution.pipeline.staging import StagingWriter
+from map_reduce.execution.pipeline.staging import UPLOAD_BYTES_MIN, StagingWriter
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
 from map_reduce.messages import Split
@@ -186,14 +186,14 @@ def test_staged_files_are_renamed(
     monkeypatch.setattr(LocalHadoop, "folder", str(tmp_path))
     monkeypatch.setattr(LocalHadoop, "open_output_stream", create, raising=False)
     address, session = "hdfs://node:8020/out", Mock()
-    with saving.staging_in(address, None, SaveOptions(), None, session) as staging:
+    with saving.staging_in(address, None, SaveOptions(), None, bool) as staging:
         for letter in b"a", b"b":  # only the second attempt counts
             writer = StagingWriter(
                 staging, lambda path, _: TextWriter(path, "lines"), tmp_path / "output", False
             )
-            writer.add(1, letter * 100_000)
+            writer.add(1, letter * UPLOAD_BYTES_MIN)
             part = writer.finish()
         assert part.is_staged
         saving.save_parts([part], open_destination(address), "lines", session)
-    assert [path.read_bytes() for path in (tmp_path / "out").iterdir()] == [b"b" * 100_000]
+    assert [path.read_bytes() for path in (tmp_path / "out").iterdir()] == [b"b" * UPLOAD_BYTES_MIN]
     connections.disconnect()

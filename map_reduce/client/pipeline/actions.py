@@ -264,9 +264,14 @@ class Actions(Generic[T_co]):
         check_format(format, TASK_FORMATS)
         check_header(header, format)
         destinations.open_destination(folder, storage_options, options, format).check()
-        columns, session = options.partition_by, self._runner.session
+        columns = options.partition_by
         output = plan.WritePartitions(format, columns) if columns else plan.WriteFiles(format)
-        with saving.staging_in(folder, storage_options, options, header, session) as staging:
+        handle = None
+
+        def goes_on() -> bool:
+            return handle is not None and not self._runner.session.is_embedded
+
+        with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
             handle = self._run(name_call("save", format), output, staging=staging)
             return handle.save(
                 folder, format, header=header, storage_options=storage_options, **options._asdict()

@@ -50,11 +50,11 @@ def staging_in(
     storage_options: Mapping[str, Any] | None,
     options: SaveOptions,
     header: Header,
-    session: Session,
+    job_goes_on: Callable[[], bool],
 ) -> Iterator[Staging | None]:
     """Yield the place for the files of a run's tasks, or None if this process has to write them.
 
-    It is removed at the end. But a job on a cluster goes on after an interrupt, and keeps it.
+    It is removed at the end. But if the job goes on after an interrupt, it keeps the place.
     """
     destination = locate_folder(folder)
     has_secret = is_address(destination) and redact_address(destination) != destination
@@ -68,7 +68,7 @@ def staging_in(
         try:
             yield staging if made else None
         except KeyboardInterrupt:
-            goes_on = not session.is_embedded
+            goes_on = job_goes_on()
             raise
         finally:
             if not goes_on:

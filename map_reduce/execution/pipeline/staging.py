@@ -44,6 +44,9 @@ TOKEN = "token"
 
 PIECE_BYTES = 1 << 20
 
+UPLOAD_BYTES_MIN = 1 << 20
+"""A smaller output is not worth the second in which a worker loads the library of a store."""
+
 OtherHeader = tuple[str, ...] | Literal[False] | None
 """The names that a CSV file has instead of those of its columns, or False if it has no header."""
 
@@ -125,14 +128,15 @@ class StagingWriter:
 
     def finish(self) -> OutputPart:
         """Return the part, which lists the staged files if there are any."""
-        part = self._writer.finish()
-        if part.ref is None or self._staging.folder in _unreachable:  # a small part is not worth it
+        part, folder = self._writer.finish(), self._staging.folder
+        is_small = part.ref is None or (is_address(folder) and part.size_bytes < UPLOAD_BYTES_MIN)
+        if is_small or folder in _unreachable:
             return part
         try:
             files = msgspec.msgpack.encode(self._stage(part))
         except Exception as error:  # noqa: BLE001  each store has its own errors
             reason = type(error).__name__  # its text can contain credentials
-            log.debug("%s cannot be used here: %s", self._staging.folder, reason)
+            log.debug("%s cannot be used here: %s", folder, reason)
             return part
         self._output.unlink()
         with contextlib.closing(ResultWriter(self._output, digests=self._digests)) as writer:
