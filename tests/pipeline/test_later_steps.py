@@ -2,7 +2,7 @@
 
 import os
 import pickle
-import time
+import threading
 from datetime import date
 from decimal import Decimal
 
@@ -44,7 +44,7 @@ def test_sums_are_combined_in_the_reduce_tasks_before_them(read):
 @pytest.mark.parametrize("reverse", [False, True])
 def test_slow_steps_are_left_to_the_next_stage_in_order_and_called_once(read, calls, reverse):
     def work(n):
-        time.sleep(0.02)
+        threading.Event().wait(0.02)  # the task has to find the step slow
         return n % 3
 
     numbers = read(range(24)).sort(reverse=reverse).filter(calls.noting("work", work))
