@@ -18,6 +18,7 @@ from map_reduce.client.results import object_store
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import OutputError
+from map_reduce.readers.storage import uploads
 
 pytestmark = pytest.mark.long
 
@@ -75,7 +76,7 @@ def test_a_file_for_each_key(s3: S3Server) -> None:
 
 
 def test_large_files_are_sent_in_pieces(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(object_store, "PIECE_BYTES", 5 << 20)
+    monkeypatch.setattr(uploads, "PIECE_BYTES", 5 << 20)
     [address] = saved(s3, [[[("a", "x" * (12 << 20))]]])
     assert s3.files.cat_file(address) == b"a\t" + b"x" * (12 << 20) + b"\n"
 
