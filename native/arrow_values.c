@@ -4,6 +4,7 @@
 #include "text_cache.h"
 
 #define NUMBER_BITS 12
+#define DECIMAL_MISSES_MAX 256    /* as CACHE_MISSES_MAX */
 #define FIRST_DAY (-719162) /* the range of Python's dates, counted from 1970-01-01 */
 #define LAST_DAY 2932896
 #define DAY_US INT64_C(86400000000)
@@ -28,6 +29,7 @@ typedef struct {
     Py_ssize_t text_count;
     TextCache *text_cache;
     int misses;
+    int defers;             /* whether decimals may stay texts */
     CachedNumber *numbers;
 } Array;
 
@@ -59,7 +61,7 @@ put_digits_before(char *end, int64_t number)
 
 /* Only a text gives an exact Decimal in every context. */
 static PyObject *
-new_decimal(const Array *array, int64_t number)
+new_decimal(const Array *array, int64_t number, int stays_text)
 {
     char digits[48], *end = digits + sizeof digits, *start = put_digits_before(end, -(int64_t)array->scale);
     *--start = 'E';
@@ -69,6 +71,9 @@ new_decimal(const Array *array, int64_t number)
         return NULL;
     }
     memcpy(PyUnicode_1BYTE_DATA(text), start, (size_t)(end - start));
+    if (stays_text) {
+        return text;
+    }
     PyObject *value = PyObject_CallOneArg(array->type, text);
     Py_DECREF(text);
     return value;
@@ -114,8 +119,8 @@ new_datetime(const Array *array, int64_t units)
 static inline PyObject *
 cached_number(Array *array, int64_t number)
 {
-    if (array->misses > CACHE_MISSES_MAX) {
-        return new_decimal(array, number);
+    if (array->misses > DECIMAL_MISSES_MAX) {
+        return new_decimal(array, number, array->defers);
     }
     int is_date = array->kind == DATE;
     CachedNumber *place = is_date ? &dates[(uint64_t)number % Py_ARRAY_LENGTH(dates)]
@@ -125,7 +130,7 @@ cached_number(Array *array, int64_t number)
         return Py_NewRef(place->value);
     }
     array->misses += !is_date;
-    PyObject *value = is_date ? new_date(array, number) : new_decimal(array, number);
+    PyObject *value = is_date ? new_date(array, number) : new_decimal(array, number, 0);
     if (value != NULL) {
         place->number = number;
         Py_XSETREF(place->value, Py_NewRef(value));
@@ -267,8 +272,8 @@ arrow_values(PyObject *Py_UNUSED(module), PyObject *args)
     Array array = {0};
     Py_ssize_t offset, rows;
     PyObject *texts;
-    if (!PyArg_ParseTuple(args, "CniOnny*y*O!", &array.kind, &array.width, &array.scale, &array.type, &offset,
-                          &rows, &array.valid, &array.items, &PyTuple_Type, &texts)) {
+    if (!PyArg_ParseTuple(args, "CniOnny*y*O!p", &array.kind, &array.width, &array.scale, &array.type, &offset,
+                          &rows, &array.valid, &array.items, &PyTuple_Type, &texts, &array.defers)) {
         return NULL;
     }
     PyObject *values = prepare(&array, texts) < 0 ? NULL : list_values(&array, offset, rows);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
@@ -13,14 +14,37 @@ from map_reduce.util.native import compiled
 _PLACES_OF_UNITS = {"s": 0, "ms": 3, "us": 6}
 
 
-def plain_values(column: Any) -> list[Any] | None:
-    """Return what ``to_pylist`` returns; None if the column's type or a value is not plain."""
+def plain_values(column: Any, *, defers: bool = False) -> list[Any] | None:
+    """Return what ``to_pylist`` returns; None if the column's type or a value is not plain.
+
+    Args:
+        defers: whether decimals may stay texts.
+    """
     if compiled is None or not hasattr(column, "buffers"):  # it has chunks
         return None
     if (layout := _describe(column.type)) is None:
         return None
     valid, items, *texts = (b"" if buffer is None else buffer for buffer in column.buffers())
-    return compiled.arrow_values(*layout, column.offset, len(column), valid, items, (*texts,))
+    buffers = valid, items, tuple(texts)
+    return compiled.arrow_values(*layout, column.offset, len(column), *buffers, defers)
+
+
+def lazy_rows(batch: Any) -> Sequence[dict[str, Any]] | None:
+    """Return rows that become dicts when they are taken; None unless all columns are plain."""
+    fields = [*batch.schema]
+    if compiled is None or not all(map(_is_plain, fields)):
+        return None
+    columns = []
+    for field, column in zip(fields, batch.columns, strict=True):
+        if (values := plain_values(column, defers=True)) is None:
+            return None
+        columns.append((field.name, values, Decimal if types.is_decimal(field.type) else None))
+    return compiled.LazyRows(tuple(columns), batch.num_rows)
+
+
+def _is_plain(field: Any) -> bool:
+    is_extension = b"ARROW:extension:name" in (field.metadata or {})
+    return not is_extension and _describe(field.type) is not None
 
 
 def _describe(kind: Any) -> tuple[str, int, int, type | None] | None:

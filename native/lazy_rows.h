@@ -1,0 +1,15 @@
+/* Rows that become dicts only when they are taken, so that a row which is dropped costs little.
+ *
+ * map_reduce/util/native_rows.py describes the sequence and its iterator. Their columns are lists of values. A column
+ * can have a function that makes the value of each str in it, which is how decimals wait.
+ */
+
+#ifndef MAP_REDUCE_LAZY_ROWS_H
+#define MAP_REDUCE_LAZY_ROWS_H
+
+#include "support.h"
+
+/* Add the types LazyRows and RowIterator to the module. -1: an exception. */
+int add_lazy_rows_types(PyObject *module);
+
+#endif
