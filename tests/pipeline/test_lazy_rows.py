@@ -1,0 +1,63 @@
+"""Rows of a table become dicts only when they are needed, and that changes no answer."""
+
+from datetime import date
+from decimal import Decimal
+from operator import length_hint
+
+import pytest
+
+from map_reduce import Parquet
+from map_reduce.util.native import compiled
+
+pa = pytest.importorskip("pyarrow")
+parquet = pytest.importorskip("pyarrow.parquet")
+
+ROWS = [
+    {"id": n, "key": n % 50 or None, "price": Decimal(n).scaleb(-2), "day": date(2020, 1, 1)}
+    for n in range(20_000)
+]
+
+
+@pytest.fixture(scope="module")
+def table(tmp_path_factory):
+    path = tmp_path_factory.mktemp("lazy") / "rows.parquet"
+    parquet.write_table(pa.Table.from_pylist(ROWS), path)
+    return Parquet(path)
+
+
+@pytest.mark.skipif(compiled is None, reason="needs the compiled module")
+def test_lazy_rows_are_a_sequence_of_the_rows():
+    from map_reduce.readers.tables.plain_columns import lazy_rows
+
+    rows = lazy_rows(pa.RecordBatch.from_pylist(ROWS))
+    assert repr([*rows[-900:][5:]]) == repr(ROWS[-895:])
+    assert (len(rows), rows[-1], rows[9:][1], len(rows[5:2])) == (20_000, ROWS[-1], ROWS[10], 0)
+    remaining = iter(rows[:10])
+    assert (next(remaining), length_hint(remaining)) == (ROWS[0], 9)
+    assert (remaining.drain(), [*remaining]) == (9, [])
+
+
+@pytest.mark.parametrize(
+    "test",
+    [
+        lambda row: row["key"] == 7 and "other" not in row,
+        lambda row: row["price"] % 1 == 0,
+        lambda row: row["key"] == 7 and len(row) == 4,
+    ],
+)
+def test_a_filter_passes_on_whole_rows(read, table, test):
+    assert read(table).filter(test).collect() == [*filter(test, ROWS)]
+
+
+def test_the_error_of_a_filter_shows_the_whole_row(read, table):
+    with pytest.raises(ZeroDivisionError, match=r"row 19000 .*Decimal\('190.00'\)") as raised:
+        read(table).filter(lambda row: 1 / (row["id"] - 19_000) > 2).collect()
+    assert "the step got" not in str(raised.value)
+
+
+@pytest.mark.parametrize("how", ["semi", "anti", "inner", "left"])
+def test_a_join_drops_only_the_rows_that_it_should(read, table, how):
+    merged = {} if how in ("semi", "anti") else {"merge": True}
+    joined = read(table).join(read([{"key": 3}, {"key": 4.0}]), "key", how, **merged)
+    wanted = [row for row in ROWS if how == "left" or (row["key"] in (3, 4)) != (how == "anti")]
+    assert joined.collect() == wanted
