@@ -39,6 +39,10 @@ REMOTE_BUFFER_BYTES = 8 << 20
 """How much to read at a time for each column. More for stores, where each read is a request."""
 
 
+CODE_BYTES_MAX = 1.5
+"""A column of text with fewer bytes for each row consists of codes for a small dictionary."""
+
+
 _OTHER_TABLES = (
     (b"ORC", "an ORC file", "orc.read_table(path)"),
     (b"FEA1", "an old Feather file", "feather.read_table(path)"),
@@ -97,9 +101,11 @@ class TableFile:
         names: the names of its columns.
         wanted_names: the user's spelling for each of the chosen columns, if one differs.
         metadata: that of a Parquet file's schema.
+        schema: the fields that it stores.
     """
 
     names: list[str]
+    schema: Any
     wanted_names: Mapping[str, str] = MappingProxyType({})
     metadata: Mapping[bytes, bytes] | None = None
     _index: tuple[str, range] | None = None
@@ -118,6 +124,13 @@ class TableFile:
 
     def select(self, columns: tuple[str, ...]) -> None:
         """Let :meth:`read` leave out the other columns, if that saves time."""
+
+    def find_bounds(self, column: str) -> list[int] | None:
+        """Return the least and the greatest stored number of each group; None if unknown."""
+        return None
+
+    def keep_dictionaries(self, columns: list[str]) -> None:
+        """Let :meth:`read` give these columns as dictionaries, if that saves time."""
 
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
         """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
@@ -205,7 +218,7 @@ class _ParquetTable(TableFile):
 
         buffer_bytes = REMOTE_BUFFER_BYTES if is_remote else BUFFER_BYTES
         opened = partial(parquet.ParquetFile, source, buffer_size=buffer_bytes, pre_buffer=False)
-        self._file = opened()
+        self._file, self._open = opened(), opened
         self._columns = list(columns) or None
         self.names = self._file.schema_arrow.names
         metadata = self._file.metadata
@@ -222,7 +235,7 @@ class _ParquetTable(TableFile):
 
             doubtful = overflowing_columns(self._file, self._coarse)
             self._int96 = [name for name in doubtful if not columns or name in columns]
-        schema = self._file.schema_arrow
+        self.schema = schema = self._file.schema_arrow
         self.metadata = schema.metadata
         self.add_range_index(schema, columns)
 
@@ -232,6 +245,29 @@ class _ParquetTable(TableFile):
     def select(self, columns: tuple[str, ...]) -> None:
         self._columns = list(columns)
         self._int96 = [name for name in self._int96 if name in columns]
+
+    def find_bounds(self, column: str) -> list[int] | None:
+        chunks = self._list_chunks(column)
+        if not chunks or chunks[0].physical_type == "INT96":
+            return None
+        statistics = [chunk.statistics for chunk in chunks]
+        if not all(one is not None and one.has_min_max for one in statistics):
+            return None
+        return [bound for one in statistics for bound in (one.min_raw, one.max_raw)]
+
+    def keep_dictionaries(self, columns: list[str]) -> None:
+        def has_few_values(column: str) -> bool:
+            chunks = self._list_chunks(column)
+            size = sum(chunk.total_uncompressed_size for chunk in chunks)
+            return bool(size < CODE_BYTES_MAX * sum(chunk.num_values for chunk in chunks))
+
+        if chosen := [*filter(has_few_values, columns)]:
+            self._file = self._open(metadata=self._file.metadata, read_dictionary=chosen)
+
+    def _list_chunks(self, column: str) -> list[Any]:
+        """Return the metadata of a column in each group; [] if it is nested."""
+        found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
+        return [group.column(found[0]) for group in self._groups] if len(found) == 1 else []
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1
@@ -250,7 +286,7 @@ class _ArrowTable(TableFile):
     def __init__(self, source: _PyarrowSource, file_size: int, columns: tuple[str, ...]) -> None:
         pa = import_pyarrow()
         whole = pa.ipc.open_file(source)
-        self.names = whole.schema.names
+        self.schema, self.names = whole.schema, whole.schema.names
         self._order = [name for name in columns if name in self.names] if columns else None
         wanted = sorted(self.names.index(name) for name in self._order or ())
         self._first = pa.ipc.open_file(source, options=pa.ipc.IpcReadOptions(included_fields=[0]))
