@@ -78,6 +78,12 @@ class RemainingRecords:
     def __length_hint__(self) -> int:
         return self.given_back + length_hint(self.values)
 
+    def drain(self) -> None:
+        """Give back all records that are left. That is atomic: one call into C, which for the lazy
+        rows of a table makes no objects, and so starts no garbage collection."""
+        drain = getattr(self.values, "drain", None)
+        self.given_back += len(list(self.values)) if drain is None else drain()
+
 
 NOTHING_LEFT = RemainingRecords(iter([]))
 
@@ -264,7 +270,7 @@ class RecordWindow:
         """Map no more records after the current one, and give none to others."""
         with self._lock:
             self.has_ended_early = True
-            self._left.given_back += len(list(self._left.values))
+            self._left.drain()
 
     def end_piece(self) -> None:
         """Leave the records after the current one to the attempt's next piece."""
@@ -289,7 +295,7 @@ class RecordWindow:
     def _take_unbegun(self, part: RecordRange) -> int:
         """End the window before the records that have not begun. Returns the position of the first
         one in the batch that was read. Call with the lock held."""
-        self._left.given_back += len(list(self._left.values))  # atomic: one call into C
+        self._left.drain()
         taken = part.start + len(part.batch.values) - self._left.given_back
         self._last = part.read.number + taken
         return taken

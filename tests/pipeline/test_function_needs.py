@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from map_reduce.client.pipeline.function_needs import FunctionNeeds
+from map_reduce.util.function_needs import FunctionNeeds
 
 HELPERS = """
 def get_a(row): return row["a"]

@@ -25,7 +25,6 @@ from msgspec.structs import asdict, replace
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.function_needs import FunctionNeeds
 from map_reduce.client.pipeline.known_columns import find_columns
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
@@ -36,6 +35,7 @@ from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.job import Options
 from map_reduce.util.bytecode import KeyPath
 from map_reduce.util.column_names import find_name, fold_name
+from map_reduce.util.function_needs import FunctionNeeds
 
 LISTED_CHARACTERS_MAX = 300
 

@@ -30,7 +30,8 @@ ROWS_MAX = 1 << 12
 """How many rows are dicts at a time."""
 
 
-BATCH_ROWS_MAX = 1 << 16
+READ_ROWS_MAX, BATCH_ROWS_MAX = 1 << 13, 1 << 16
+"""How many rows are read at a time, to become dicts or to stay in Arrow's form."""
 
 
 BATCH_FACTOR = 32
@@ -88,7 +89,8 @@ class TableRows(RecordKind):
         if self.batches or is_narrow:
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:
-            rows_max = ROWS_MAX
+            piece_bytes *= max(1, len(table.names) // max(1, len(names)))  # it counts all columns
+            rows_max = READ_ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
@@ -132,9 +134,14 @@ class TableRows(RecordKind):
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         number = first_line
+        import_pyarrow()
+        from map_reduce.readers.tables.plain_columns import lazy_rows  # needs pyarrow
+
         for batch, bytes_in in read_record_batches(lines, pieces):
             if self.batches:
                 yield [number], [batch], bytes_in
+            elif batch.num_rows and not lines.keep_bad and (lazy := lazy_rows(batch)) is not None:
+                yield range(number, number + len(lazy)), lazy, bytes_in
             else:
                 for start in range(0, batch.num_rows, ROWS_MAX):
                     rows = to_dicts(lines, batch.slice(start, ROWS_MAX), number + start)

@@ -77,6 +77,16 @@ class FunctionNeeds:
         return None if codes is None or any(_rebinds(one, use.callee) for one in codes) else callee
 
 
+def find_own_keys(function: Any) -> set[Any] | None:
+    """Return the keys by which a function uses its argument; None if it can see more of it, or
+    passes it on."""
+    if not _is_readable(function, 0):
+        return None
+    code = function.__code__
+    paths = {use.path for use in bytecode.find_part_uses(code, code.co_varnames[0])}
+    return None if () in paths else {path[0] for path in paths}
+
+
 def _is_readable(function: Any, argument: int) -> bool:
     """Whether a function's bytecode shows all that it does with an argument."""
     if type(function) is not FunctionType or argument >= function.__code__.co_argcount:
