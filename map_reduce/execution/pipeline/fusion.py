@@ -16,10 +16,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, repeat
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown
+from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
@@ -117,22 +119,27 @@ def _transform(
 
 def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Keep the items for which the function's result is true."""
-    return _put_before(partial(running_as(label, _select), function), label, rest)
+    step = partial(running_as(label, _select), function, RowNarrower(function))
+    return _put_before(step, label, rest)
 
 
 def _select(
-    function: ItemFunction, label: StepLabel, count: StepCount, items: Iterable[Any]
+    function: ItemFunction,
+    narrower: RowNarrower,
+    label: StepLabel,
+    count: StepCount,
+    items: Iterable[Any],
 ) -> Iterator[Any]:
-    passed = 0
+    passed, get_whole = 0, narrower.narrow(items, count.items_out)
     try:
         for item in items:
             try:
                 if not function(item):
                     continue
             except BaseException as error:
-                raise StepFailure(label, item, error) from error
+                raise StepFailure(label, get_whole() if get_whole else item, error) from error
             passed += 1
-            yield item
+            yield item if get_whole is None else get_whole()
     finally:
         count.items_out += passed
 
@@ -193,14 +200,14 @@ class Lookup(NamedTuple):
     """How a join finds the result for a dict with a plain key, without calls of functions.
 
     Attributes:
-        get_key: gives the key of a dict, or raises KeyError.
+        names: the columns of the key.
         first, later: as in ``JoinTable``.
         keeps: True or False: the result is the item, if it has a match or if it has none. None: it
             is a pair, with the item on the left if ``is_left``, and then ``extra``.
         is_ready: whether ``join`` has seen enough keys for its checks.
     """
 
-    get_key: ItemFunction
+    names: tuple[Any, ...]
     first: dict[Any, Any]
     later: dict[Any, list[Any]]
     keeps: bool | None
@@ -225,8 +232,10 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
 def _probe(
     join: ItemFunction, lookup: Lookup, label: StepLabel, count: StepCount, items: Iterable[Any]
 ) -> Iterator[Any]:
-    get_key, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
-    passed, plain = 0, PLAIN
+    names, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
+    if len(names) == 1 and (keeps is not None or not keeps_unmatched):
+        skip_by_key(items, names[0], first, keeps is not False)
+    passed, plain, get_key = 0, PLAIN, itemgetter(*names)
     try:
         for item in items:
             try:

@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -63,7 +62,7 @@ class BroadcastJoin:
         if not all(type(name) is str for name in names):
             return None
         return Lookup(
-            itemgetter(*names),
+            names,
             *self._table,
             keeps={"semi": True, "anti": False}.get(operation.how),
             keeps_unmatched=operation.keeps_unmatched,
