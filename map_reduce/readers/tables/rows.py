@@ -89,7 +89,8 @@ class TableRows(RecordKind):
         if self.batches or is_narrow:
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:
-            piece_bytes *= max(1, len(table.names) // max(1, len(names)))  # it counts all columns
+            read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
+            piece_bytes *= max(1, len(table.names) // read_count)  # a row's size counts all columns
             rows_max = READ_ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
