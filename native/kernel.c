@@ -15,6 +15,7 @@
 #include "column_groups.h"
 #include "csv_parser.h"
 #include "dates.h"
+#include "lazy_rows.h"
 #include "lines.h"
 #include "lists.h"
 #include "lookup.h"
@@ -27,7 +28,7 @@
 #include "table_type.h"
 
 /* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
-#define VERSION 23
+#define VERSION 24
 
 static PyMethodDef scanners[] = {
     {"scan_lines", scan_lines, METH_VARARGS, NULL},
@@ -45,7 +46,7 @@ init_module(PyObject *module)
     failed = failed || init_dates() < 0;
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
-    failed = failed || add_allocator_functions(module) < 0;
+    failed = failed || add_allocator_functions(module) < 0 || add_lazy_rows_types(module) < 0;
     failed = failed || add_cells_type(module) < 0 || add_column_groups_type(module) < 0;
     failed = failed || PyModule_AddFunctions(module, scanners) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;

@@ -21,8 +21,9 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns
+from map_reduce.util.native_rows import CompiledRows
 
-VERSION = 23
+VERSION = 24
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -157,7 +158,7 @@ class CompiledCsvParser(Protocol):
         Python must read; and the position after them. Each row is one line."""
 
 
-class Compiled(CompiledColumns, Protocol):
+class Compiled(CompiledColumns, CompiledRows, Protocol):
     """The functions of ``native/`` for pairs and groups.
 
     Functions for lists return None if everything was done; otherwise the index of the first item
@@ -262,13 +263,6 @@ class Compiled(CompiledColumns, Protocol):
         """Return a parser that stops at rows that equal one of ``headers``. The other arguments are
         as in :class:`~map_reduce.messages.splits.Rows`. Raises ValueError if the separator is
         unusual, or if named rows have no columns. Dicts lack the columns whose name is None."""
-
-    def arrow_values(
-        self, kind: str, width: int, scale: int, made: type | None, offset: int, rows: int,
-        valid: Any, items: Any, texts: tuple[Any, ...], /,
-    ) -> list[Any] | None:  # fmt: skip
-        """Return the values of an array, as ``readers/tables/plain_columns.py`` describes it; None
-        if one of them is not plain."""
 
     def rows_of(
         self, names: tuple[Any, ...], columns: tuple[tuple[Any, ...], ...], /
