@@ -1,4 +1,4 @@
-"""Lets the first step after a table drop rows before they become dicts (``util/native_rows.py``)."""
+"""Lets the first step after a table drop rows before they become dicts."""
 
 from __future__ import annotations
 

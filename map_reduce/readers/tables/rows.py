@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, cast
 
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
@@ -142,7 +142,7 @@ class TableRows(RecordKind):
             if self.batches:
                 yield [number], [batch], bytes_in
             elif batch.num_rows and not lines.keep_bad and (lazy := lazy_rows(batch)) is not None:
-                yield range(number, number + len(lazy)), lazy, bytes_in
+                yield range(number, number + len(lazy)), cast("list[Any]", lazy), bytes_in
             else:
                 for start in range(0, batch.num_rows, ROWS_MAX):
                     rows = to_dicts(lines, batch.slice(start, ROWS_MAX), number + start)
