@@ -1,6 +1,6 @@
 """After a run, each step is named with its items in and out, and with its share of the time."""
 
-import time
+import threading
 
 import msgspec
 import pytest
@@ -37,7 +37,8 @@ def twice(item):
 
 
 def waiting(seconds):
-    return lambda item: time.sleep(seconds) or item
+    """A call of a service that never answers."""
+    return lambda item: threading.Event().wait(seconds) or item
 
 
 def branches(read):

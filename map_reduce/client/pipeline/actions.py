@@ -328,7 +328,7 @@ class Actions(Generic[T_co]):
 
         fused = with_later_steps(planned.plan, options)
         text = explain.describe_plan(planned._replace(plan=fused), reuse)
-        return explain.with_last_run(text, self._last_run and self._last_run.final_status)
+        return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""

@@ -51,7 +51,7 @@ class StepMap:
         self.exits: defaultdict[int, set[StepFigures]] = defaultdict(set)
         self._continued: set[int] = set()  # the parts that a part of the same step follows
         self._continuing: set[int] = set()
-        self._name_steps(part.label for s in stages for part in (*s.operations, s.output))
+        self._name_steps(part.label for s in stages for part in _with(s.operations, s.output))
         ends: list[set[int]] = [set()]  # the last parts of each stage
         for stage in stages:
             last = set[int]().union(
@@ -87,11 +87,11 @@ class StepMap:
 
     def _connect(self, stage: plan.PlannedStage) -> None:
         after_shuffle = getattr(stage.later or stage.output, "operations", ())
-        chains = [(*feed.operations, stage.output) for feed in stage.feeds]
+        chains = [_with(feed.operations, stage.output) for feed in stage.feeds]
         for parts in [*chains, (stage.output, *after_shuffle)]:
             for part, following in pairwise(parts):
                 self.entries[part.label.number] |= self.begun_by(following)
-        for part in (*stage.operations, stage.output):
+        for part in _with(stage.operations, stage.output):
             step = self.steps[part.label.number]
             if step.kind == "step" and part.label.number not in self._continued:
                 self.exits[part.label.number].add(step)
@@ -105,8 +105,12 @@ class StepMap:
         """Return the step for which the time of reading a feed counts."""
         if not feed.input.stage:
             return StepFigures("read", feed.input.source, "read")
-        first = (*feed.operations, stage.output)[0].label.number
+        first = _with(feed.operations, stage.output)[0].label.number
         return self.steps[first] if first in self._continuing else BETWEEN_STAGES
+
+
+def _with(operations: Iterable[plan.ItemOperation], output: plan.StageOutput) -> tuple[_Part, ...]:
+    return (*operations, output)
 
 
 def _shown(name: str) -> str:
@@ -171,7 +175,7 @@ class StepMeter:
             if not feed.input.stage:
                 items_out[self._map.reader_of(self._stage, feed)] = records
             if not (feed.input.stage and self._map.stages[feed.input.stage - 1].later):
-                first = (*feed.operations, output)[0]
+                first = _with(feed.operations, output)[0]
                 items_in.update(dict.fromkeys(self._map.begun_by(first), records))
         for number, count in kept.items():
             items_in.update(dict.fromkeys(self._map.entries.get(number, ()), count))

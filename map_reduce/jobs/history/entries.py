@@ -11,7 +11,6 @@ from collections.abc import Iterable
 import msgspec
 
 from map_reduce.errors import ProtocolError, shortened
-from map_reduce.jobs.scheduling.step_totals import keep_slowest
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
 from map_reduce.messages import (
     Failure,
@@ -165,6 +164,8 @@ def _shorten(job: PastJob) -> PastJob:
         fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
         return replace(job, tally=replace(tally, stacks=fewer_stacks))
     if len(tally.steps) > STEPS_MIN:
+        from map_reduce.jobs.scheduling.step_totals import keep_slowest
+
         slowest = keep_slowest(tally.steps, len(tally.steps) // 2)
         return replace(job, tally=replace(tally, steps=slowest))
     if job.timeline != Timeline():

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import chain, islice
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.jobs.scheduling.step_totals import StepTotals
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNT_MAX,
@@ -23,6 +23,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.tally import rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
+
+if TYPE_CHECKING:
+    from map_reduce.jobs.scheduling.step_totals import StepTotals
 
 TaskPosition = tuple[int, int]
 """A task within its phase. For a map task: its split and its first input record there."""
@@ -62,7 +65,7 @@ class JobTally:
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
         self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
-        self._steps = StepTotals()
+        self._steps: StepTotals | None = None
         self.step_bytes_max = 0  # the most that the steps of one task take in a message
         self.add("", (0, 0), earlier)  # this phase comes before all others
 
@@ -96,7 +99,11 @@ class JobTally:
         if kept := tally.skipped[: self._room]:
             self._kept[phase, task] = kept
             self._room -= len(kept)
-        steps = self._steps.add(tally.steps)
+        if tally.steps and self._steps is None:
+            from map_reduce.jobs.scheduling import step_totals  # late: only pipelines have steps
+
+            self._steps = step_totals.StepTotals()
+        steps = () if self._steps is None else self._steps.add(tally.steps)
         if phase:
             self.step_bytes_max = max(self.step_bytes_max, STEP_BYTES * len(steps))
         return replace(
@@ -126,7 +133,8 @@ class JobTally:
         self.keys_skipped -= tally.keys_skipped
         self._uncertain -= tally.uncertain
         self._errors.subtract(dict(tally.errors))
-        self._steps.take_back(tally.steps)
+        if self._steps is not None:
+            self._steps.take_back(tally.steps)
         self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 
@@ -154,7 +162,7 @@ class JobTally:
             warnings=self._warnings,
             errors=rank_errors(self._errors),
             total_loss=self._total_loss,
-            steps=self._steps.shown(),
+            steps=() if self._steps is None else self._steps.shown(),
         )
 
     def final(self) -> Tally:
