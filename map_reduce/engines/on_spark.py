@@ -10,7 +10,7 @@ An argument that is too large for a task goes through the shuffle too, in parts.
 large for its share of a job's results is fetched in parts, each by a job of its own.
 
 Bytes that are to be replicated are cached on two executors, as a local checkpoint, which Spark does
-not compute again. Spark replaces a lost copy by itself.
+not compute again.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
 from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Replicated, Returned
-from map_reduce.errors import BlockMissingError, ClusterError, ConfigError, NoNodeError
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 
 PER_SLOT = 8
 """Calls sent at a time. Few Spark jobs are best, as each reads all data that it cuts."""
@@ -85,6 +85,15 @@ class SparkEngine:
             return int(self.context.defaultParallelism)
 
     @property
+    def workers(self) -> frozenset[str]:
+        """The addresses of the executors and of the driver."""
+        try:
+            executors = self.context._jsc.sc().statusTracker().getExecutorInfos()
+            return frozenset(f"{each.host()}:{each.port()}" for each in executors)
+        except Py4JError:  # some vendors hide these methods
+            return frozenset()
+
+    @property
     def at_once(self) -> int:
         return PER_SLOT * max(1, self.slots)
 
@@ -133,17 +142,12 @@ class SparkEngine:
         return futures
 
     def replicate(self, kept: SparkKept) -> Replicated:
-        """See ``Engine``. This only counts the copies that Spark has made. An executor in the
-        driver's process cannot be lost alone, so it needs no second one."""
-        scala = self.context._jsc.sc()
-        if scala.isLocal():
-            return Replicated(kept, is_safe=True)
-        storage = self.context._jvm.org.apache.spark.storage
-        block = storage.RDDBlockId(kept.cached.rows.id(), kept.number)
-        copies = scala.env().blockManager().master().getLocations(block).size()
-        if not copies:
-            raise BlockMissingError("no executor of Spark has the bytes")
-        return Replicated(kept, is_safe=copies > 1)
+        """See ``Engine``. Spark has made the copy if the call's batch had two executors, and it
+        still has the copy if none of them is gone. An executor in the driver's process cannot be
+        lost alone, so it needs no second one."""
+        before = kept.cached.workers  # with the driver
+        is_safe = self.context._jsc.sc().isLocal() or (len(before) > 2 and before <= self.workers)
+        return Replicated(kept, is_safe)
 
     def forget(self, rows: Any) -> None:
         """Drop rows that are no longer needed."""
@@ -161,6 +165,7 @@ class CachedRows:
 
     def __init__(self, engine: SparkEngine, rows: Any) -> None:
         self.rows = rows
+        self.workers = engine.workers  # before the calls run
         weakref.finalize(self, engine.forget, rows).atexit = False
 
 
