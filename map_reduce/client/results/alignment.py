@@ -27,7 +27,7 @@ def align_parts(
     format: str,
     header: Header,
     rule: ColumnRule,
-    outlines: Outlines | None,
+    outlines: Outlines | None = None,
 ) -> None:
     """Align the files that tasks have written. Raises as :func:`align_csv`, and OutputError if the
     files can have no common columns."""
