@@ -37,7 +37,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import (
     Member,
 )
-from map_reduce.ring.placement import copies_wanted, replica_group
+from map_reduce.ring.placement import copies_wanted, intermediate_copies, replica_group
 from map_reduce.transport import Ask, Procedure
 
 ARCS_MAX = 256
@@ -155,11 +155,15 @@ def _is_fully_replicated(group: Sequence[Member], summaries: Mapping[Member, Arc
 
 def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> int:
     """Return a minimum of the blocks with too few copies: the largest count of any member less the
-    smallest count in the group. Numbers say nothing about the copies of intermediate blocks."""
+    smallest count in the group. For intermediate blocks: the largest count less the number for
+    which the group's copies would be enough."""
     counts = {
         member: summary.blocks - summary.intermediate for member, summary in summaries.items()
     }
-    return max(counts.values(), default=0) - min(counts.get(member, 0) for member in group)
+    short = max(counts.values(), default=0) - min(counts.get(member, 0) for member in group)
+    most = max((summary.intermediate for summary in summaries.values()), default=0)
+    copies = sum(summaries[member].intermediate for member in group if member in summaries)
+    return short + max(0, most - copies // intermediate_copies(len(group)))
 
 
 def _count(

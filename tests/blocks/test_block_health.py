@@ -73,6 +73,19 @@ def test_health_is_estimated_if_there_are_too_many_blocks_to_list(monkeypatch):
     assert 0 < found.short <= short_by_brute_force(world)
 
 
+@pytest.mark.parametrize(("copies", "short"), [(2, 10), (3, 0)])
+def test_the_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
+    """A ring that has grown from four nodes to five needs a third copy of each."""
+    monkeypatch.setattr(blocks_health, "COUNTED_MAX", 0)
+    world = World(members(5), 5)
+    refs = (block(f"job/result/{number}.inter") for number in range(1000))
+    owned = [ref for ref in refs if world.owner(identifier_of(ref.name)) == world.ring[0]]
+    for member in world.ring[:copies]:
+        for ref in owned[:30]:
+            world.held[member].add(ref)
+    assert world.perform(count_block_copies(world.ring, replicas=5)).short == short
+
+
 def test_a_silent_member_counts_as_holding_no_blocks():
     world = world_with(6, 3, 0, random.Random(1))
     ref = block("job/input/1")
