@@ -2,7 +2,8 @@
 
 Most first jobs fail when their functions are unpickled. So a node unpickles them once, before
 anything big is stored. For a job that sorts, it also maps a sample of the input, and returns the
-bounds between the ranges of its keys. Nodes also count the lines of large files in checks.
+bounds between the ranges of its keys. Nodes also count the lines of large files in checks, which
+load none of the user's code.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import logging
 import threading
 import time
 from collections.abc import Sequence
-from functools import partial
+from functools import cached_property, partial
 
 from map_reduce.client.failures import to_exception
 from map_reduce.errors import (
@@ -23,7 +24,7 @@ from map_reduce.errors import (
     UserCodeError,
     WorkerDiedError,
 )
-from map_reduce.job import Options
+from map_reduce.job import Job, Options
 from map_reduce.messages import (
     HOLD_S_MAX,
     CheckFunctions,
@@ -38,9 +39,10 @@ from map_reduce.messages import (
     Split,
     names,
 )
-from map_reduce.messages.identifiers import Identifier, Member, identifier_of
+from map_reduce.messages.identifiers import Identifier, Member, digest_of, identifier_of
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
+from map_reduce.shipping.functions import pickle_functions
 
 log = logging.getLogger(__name__)
 
@@ -125,9 +127,8 @@ class FunctionCheck:
         while time.monotonic() < deadline_s:
             for member in self._choose_nodes(position):
                 try:
-                    return self._await_success(
-                        member, self._start(member, sample), deadline_s
-                    ).sampled
+                    check_id = self._start(member, self._functions, sample=sample)
+                    return self._await_success(member, check_id, deadline_s).sampled
                 except WorkerDiedError:
                     workers_died += 1
                     if workers_died == WORKERS_DIED_MAX:
@@ -143,8 +144,6 @@ class FunctionCheck:
 
     def list_lanes(self, readers: Sequence[Member]) -> list[Member]:
         """Return a node for each count of lines that can run at a time."""
-        if self._options.gpus_per_worker:  # see run
-            return []
         each = (
             min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
         )
@@ -152,11 +151,18 @@ class FunctionCheck:
 
     def start_count(self, member: Member, work: CountWork) -> str:
         """Have a node count lines, and return the id of this check. Raises ClusterError."""
-        return self._start(member, None, work)
+        return self._start(member, self._stand_ins, count=work)
 
     def await_count(self, member: Member, check_id: str, wait_s: float) -> tuple[LineCount, ...]:
         """Return the counts. Raises ClusterError, or the error that the node has met."""
         return self._await_success(member, check_id, time.monotonic() + wait_s).counted
+
+    @cached_property
+    def _stand_ins(self) -> Functions:
+        """The functions for a count, which calls none. The job's own can be large, need GPUs, or
+        fail to load, which is for the job to report. The digest keeps the processes apart."""
+        pickled = pickle_functions(Job(max, max), private=self._session.is_private)
+        return Functions(pickled, None, digest_of(pickled), secrets=self._functions.secrets)
 
     def _choose_nodes(self, position: Identifier) -> list[Member]:
         near = self._session.with_retries(partial(self._session.locate, position))
@@ -165,11 +171,15 @@ class FunctionCheck:
         ]
 
     def _start(
-        self, member: Member, sample: SampleWork | None, count: CountWork | None = None
+        self,
+        member: Member,
+        functions: Functions,
+        sample: SampleWork | None = None,
+        count: CountWork | None = None,
     ) -> str:
         check_id = names.check(self._job_id, next(self._numbers))
-        workers_max = self._options.workers_per_node or 0
-        message = CheckFunctions(check_id, self._functions, sample, workers_max, count)
+        workers_max = 0 if count else self._options.workers_per_node or 0
+        message = CheckFunctions(check_id, functions, sample, workers_max, count)
         self._session.peers.request(member.address, message, Done)
         return check_id
 

@@ -132,10 +132,7 @@ class Assignment(msgspec.Struct, eq=False):
     @property
     def is_last(self) -> bool:
         """Whether its process must run nothing afterwards. A sample is mapped by the job's
-        functions, which may have kept data about it. A count has its own copy of large functions,
-        whose arrays the job's tasks could not share."""
-        if isinstance(self.order.work, CountWork):
-            return self.order.functions.ref is not None
+        functions, which may have kept data about it."""
         return isinstance(self.order.work, SampleWork)
 
     @property

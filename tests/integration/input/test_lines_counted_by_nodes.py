@@ -14,7 +14,7 @@ from store_servers import nothing_kept, web_server
 from map_reduce import Csv, Files, JsonLines, ServerInterface, origin
 from map_reduce.client.function_check import FunctionCheck
 from map_reduce.client.inputs.files import cutting, line_boundaries, node_counts
-from map_reduce.errors import InputUnreadableError, NoNodeError
+from map_reduce.errors import FunctionError, InputUnreadableError, NoNodeError
 
 pytestmark = pytest.mark.long
 
@@ -116,6 +116,21 @@ def test_origins_and_errors_have_true_line_numbers(shared_server, counted_here, 
     path.write_text("1\n" * 190 + "{\n" + "1\n" * 9)
     with pytest.raises(InputUnreadableError, match="line 191 of"):
         shared_server.read(JsonLines(path)).count()
+    assert not counted_here
+
+
+def test_functions_that_do_not_load_fail_the_job_and_not_the_count(
+    shared_server, counted_here, tmp_path
+):
+    class Unloadable:
+        def __reduce__(self):
+            return int, ("no number",)
+
+    path, value = tmp_path / "a.jsonl", Unloadable()
+    path.write_text("1\n" * 200)
+    job = shared_server.startup(JsonLines(path), lambda *_: [(0, value)], lambda *_: 0)
+    with pytest.raises(FunctionError, match="no number"):
+        job.result()
     assert not counted_here
 
 

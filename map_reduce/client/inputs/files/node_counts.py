@@ -1,6 +1,6 @@
 """Has the nodes count the lines of large files, so that the script need not read them.
 
-Each node gets some parts at a time, as a check of the job's functions. The parts of a node that
+Each node gets some parts at a time, as a check (``function_check.py``). The parts of a node that
 fails go to the others. If none is left, the script counts the rest, and meets a damaged file's
 error itself. So the splits never depend on who has counted.
 """
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.errors import FunctionError, MapReduceError
+from map_reduce.errors import MapReduceError
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.splits import FileText, LineCount
 from map_reduce.messages.work import COUNTED_PARTS_MAX, CountWork
@@ -34,11 +34,7 @@ WAIT_S_MIN, BYTES_PER_S_MIN = 60.0, 1 << 20
 def count_on_nodes(
     check: FunctionCheck, readers: Sequence[Member], parts: Sequence[FileText]
 ) -> dict[FileText, LineCount]:
-    """Return the counts of those parts that the ``readers`` have counted.
-
-    Raises:
-        FunctionError: no node can unpickle the job's functions.
-    """
+    """Return the counts of those parts that the ``readers`` have counted."""
     if _add_sizes(parts) <= SCRIPT_BYTES_MAX or not (free := deque(check.list_lanes(readers))):
         return {}
     size = min(COUNTED_PARTS_MAX, -(-len(parts) // len(free)))
@@ -62,8 +58,6 @@ def count_on_nodes(
             errors.append(error)
             waiting.append(batch)
     if waiting:
-        if all(isinstance(error, FunctionError) for error in errors):
-            raise errors[0]
         log.warning("no node has counted the lines, so the script reads the files: %s", errors[0])
     return counts
 
