@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from map_reduce.maps import Fields
@@ -106,6 +107,7 @@ class ScannedRows(Sequence[Any]):
         return ScannedRows(self.cells, rows.start, rows.stop) if isinstance(rows, range) else "…"
 
 
+@lru_cache(maxsize=4096)  # days and quantities repeat
 def decode_cell(kind: int, code: int) -> Any:
     """Return the date, time or Decimal that an int stands for."""
     if kind in TIME_UNITS:

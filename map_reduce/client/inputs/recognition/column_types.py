@@ -44,7 +44,7 @@ class _SampledCells:
                 texts = Counter(map(itemgetter(own), sample.records))
                 has_semicolons = sample.format.rows.separator.startswith(";")
                 self._samples.append(sample)
-                self._parts.append(ColumnSample(texts, Counter(), has_semicolons))
+                self._parts.append(ColumnSample(texts, Counter, has_semicolons))
 
     def find_mark(self) -> str:
         """Return the mark that ``number=`` would use."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from map_reduce.util.user_warnings import warn
@@ -22,10 +23,11 @@ _LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d|0\d+,\d+")
 
 
 class ColumnSample(NamedTuple):
-    """How often each text occurs in a column of one file, and in the file's other columns."""
+    """How often each text occurs in a column of one file."""
 
     texts: Counter[str]
-    others: Counter[str]
+    count_others: Callable[[], Counter[str]]
+    """Counts the texts of the file's other columns. Few samples need that."""
     has_semicolons: bool
     """Semicolons separate the columns where commas are decimal."""
 
@@ -69,10 +71,9 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     marks = set()
     for has_semicolons in {column.has_semicolons for column in columns}:
         alike = [column for column in columns if column.has_semicolons == has_semicolons]
-        joined = ColumnSample(Counter(), Counter(), has_semicolons)
+        joined = ColumnSample(Counter(), partial(_count_others, alike), has_semicolons)
         for column in alike:
             joined.texts.update(column.texts)
-            joined.others.update(column.others)
         marks.add(mark := _choose_for_column(joined))
         for column in alike if len(alike) > 1 else ():  # no file is forced to follow the others
             signs = count_signs(column.texts)
@@ -82,6 +83,13 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     if known == {".", UNKNOWN}:
         return "."
     return EITHER if len(known) > 1 else next(iter(known), UNKNOWN)
+
+
+def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:
+    others: Counter[str] = Counter()
+    for column in columns:
+        others.update(column.count_others())
+    return others
 
 
 def _is_stray(cells: int, others: int) -> bool:
@@ -127,7 +135,7 @@ def _choose_for_column(column: ColumnSample) -> str | None:
 def _choose_by_others(column: ColumnSample, own: Signs) -> str:
     """Return the mark that the other columns show, if the column itself does not contradict it."""
     needed = min(2, own.doubtful)
-    texts = column.others
+    texts = column.count_others()
     if own.plain:
         texts = Counter({text: n for text, n in texts.items() if not _LIST.fullmatch(text.strip())})
     others = count_signs(texts)

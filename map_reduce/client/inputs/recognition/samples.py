@@ -285,11 +285,14 @@ def _choose_mark(
 
 def _sample_column(sample: FileSample, fields: Fields) -> ColumnSample:
     texts = Counter(cell for cell in fields.find_values(sample.records) if type(cell) is str)
-    rows = (record.values() if isinstance(record, dict) else record for record in sample.records)
-    tables = (row for row in rows if hasattr(row, "__iter__") and not isinstance(row, str))
-    cells = Counter(cell for row in tables for cell in row if type(cell) is str)
+
+    def count_others() -> Counter[str]:
+        rows = (row.values() if isinstance(row, dict) else row for row in sample.records)
+        tables = (row for row in rows if hasattr(row, "__iter__") and not isinstance(row, str))
+        return Counter(cell for row in tables for cell in row if type(cell) is str) - texts
+
     separator = sample.format.rows.separator or fields.separator or ""
-    return ColumnSample(texts, cells - texts, separator.startswith(";"))
+    return ColumnSample(texts, count_others, separator.startswith(";"))
 
 
 def describe_mark(mark: str, column: ColumnSample) -> str:
