@@ -192,7 +192,7 @@ class FiguresReducer(Reducer):
         lists = []
         shared: dict[tuple[Any, ...], list[Any]] = {}  # such a list is made and pickled once
         for number, figure in enumerate(self.figures):
-            combiner = figure.reducer if figure.combines else None
+            combiner: Any = figure.reducer if figure.combines else None
             combiner = MEAN if combiner is SUM and figure.position in self._averaged else combiner
             content = figure.position, figure.skips_none, id(combiner)
             if content not in shared:

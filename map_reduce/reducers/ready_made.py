@@ -240,8 +240,8 @@ def _add_up_early(values: Sequence[Any]) -> _Total:
     total = _add_up(_flatten(values))
     if len(total.others) < RUN_LENGTH_MIN:
         return total
-    if kinds_of(total.others) == _DECIMALS:
-        return total._replace(others=pack_run(total.others))
+    if kinds_of(numbers := tuple(total.others)) == _DECIMALS:
+        return total._replace(others=pack_run(numbers))
     others: list[Any] = []
     for kind, group in groupby(total.others, type):
         alike = list(group)

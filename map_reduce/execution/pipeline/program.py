@@ -357,7 +357,7 @@ def _find_ready_made(
 ) -> Callable[[Any, Any], Any] | FigureFields | None:
     """Return the ready-made map that gives the same pairs as a feed, if there is one."""
     match operations, output:
-        case (plan.MapItems(function=plan.PlanFunction() as pairing),), plan.ReduceGroups():
+        case (plan.MapItems(function=pairing),), plan.ReduceGroups():
             return _find_figure_fields(pairing)
         case (plan.ApplyReadyMade(ready_made=function),), plan.ReduceGroups():
             return function
@@ -368,8 +368,10 @@ def _find_ready_made(
     return None
 
 
-def _find_figure_fields(function: plan.PlanFunction) -> FigureFields | None:
+def _find_figure_fields(function: object) -> FigureFields | None:
     """Return the columns of an ``aggregate``, if it has only names."""
+    if not isinstance(function, plan.PlanFunction):
+        return None
     from map_reduce.execution.pipeline.rows import KeyAndValues
 
     if not isinstance(function, KeyAndValues):

@@ -72,7 +72,7 @@ def _encode(text: str) -> bytes:
 
 def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
     """Return the fields as indexes of a list; () if one is given by its name."""
-    fields = wanted.function.all
+    fields: tuple[Any, ...] = wanted.function.all
     if not all(type(field) is int for field in fields):
         return ()
     return tuple(field - 1 if field > 0 else field for field in fields)
