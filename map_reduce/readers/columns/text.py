@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.messages.splits import ColumnType, Rows
 from map_reduce.readers.columns.cells import (
