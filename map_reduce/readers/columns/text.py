@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.messages.splits import ColumnType, Rows
 from map_reduce.readers.columns.cells import (
@@ -72,7 +72,7 @@ def _encode(text: str) -> bytes:
 
 def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
     """Return the fields as indexes of a list; () if one is given by its name."""
-    fields = wanted.function.all
+    fields: tuple[Any, ...] = wanted.function.all
     if not all(type(field) is int for field in fields):
         return ()
     return tuple(field - 1 if field > 0 else field for field in fields)
