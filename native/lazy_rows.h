@@ -1,6 +1,6 @@
 /* Rows that become dicts only when they are taken, so that a row which is dropped costs little.
  *
- * map_reduce/util/native_rows.py describes the sequence and its iterator. Their columns are lists of values. A column
+ * map_reduce/util/native_columns.py describes the sequence and its iterator. Their columns are lists of values. A column
  * can have a function that makes the value of each str in it, which is how decimals wait.
  */
 

@@ -20,8 +20,7 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
-from map_reduce.util.native_columns import CompiledColumns
-from map_reduce.util.native_rows import CompiledRows
+from map_reduce.util.native_columns import CompiledColumns, CompiledRows
 
 VERSION = 24
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
