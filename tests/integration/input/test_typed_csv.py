@@ -161,6 +161,11 @@ def test_each_column_has_the_decimal_mark_of_its_sample(tmp_path: Path) -> None:
     assert rows_of(Csv(path, types={"a": float}, decimal=","))[0]["a"] == 1200
 
 
+def test_another_column_can_decide_the_decimal_mark(tmp_path: Path) -> None:
+    path = write(tmp_path, "weight;price\n1,200;2,5\n3,400;10,75\n")
+    assert [row["weight"] for row in rows_of(Csv(path, types={"weight": float}))] == [1.2, 3.4]
+
+
 def test_all_files_get_the_same_inferred_types(tmp_path: Path) -> None:
     write(tmp_path, "n,code,note\n1,12,\n", "a.csv")
     write(tmp_path, "N,code,note\n2.5,007,NA\n", "b.csv")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from operator import itemgetter
 
 from msgspec.structs import replace
@@ -44,18 +45,12 @@ class _SampledCells:
                 texts = Counter(map(itemgetter(own), sample.records))
                 has_semicolons = sample.format.rows.separator.startswith(";")
                 self._samples.append(sample)
-                self._parts.append(ColumnSample(texts, Counter, has_semicolons))
+                count_others = partial(_count_other_cells, sample, texts)
+                self._parts.append(ColumnSample(texts, count_others, has_semicolons))
 
     def find_mark(self) -> str:
         """Return the mark that ``number=`` would use."""
-        mark = choose_mark(self._parts)
-        if mark != EITHER or (not self._has(",") and not self._has(".")):
-            return mark
-        parts = []  # the other columns can decide; counting them takes time, so it is done last
-        for sample, part in zip(self._samples, self._parts, strict=True):
-            cells = Counter(cell for row in sample.records for cell in row.values())
-            parts.append(part._replace(others=cells - part.texts))
-        return choose_mark(parts)
+        return choose_mark(self._parts)
 
     def infer(self, given_mark: str, missing: Sequence[str]) -> ColumnType:
         """Return the type that the cells evidently have."""
@@ -78,6 +73,10 @@ class _SampledCells:
 
     def _has(self, sign: str) -> bool:
         return any(sign in text for part in self._parts for text in part.texts)
+
+
+def _count_other_cells(sample: FileSample, own: Counter[str]) -> Counter[str]:
+    return Counter(cell for row in sample.records for cell in row.values()) - own
 
 
 def settle_types(session: Session | None, files: FileInput) -> FileInput:
