@@ -6,8 +6,10 @@ from operator import itemgetter
 
 import pytest
 
-from map_reduce.execution.pipeline import fusion
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.counters import Origin, origin, providing_origins
+from map_reduce.execution.pipeline import fusion, placed_items, plan
+from map_reduce.execution.placed import Placed
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 
 LABEL = StepLabel(1, "a step")
 
@@ -34,16 +36,27 @@ def test_no_item_is_taken_before_it_is_needed():
     assert (next(chain.many(items)), next(items)) == ((None, 3), 4)
 
 
-def test_large_items_of_a_generator_do_not_pile_up():
+@pytest.mark.parametrize("where", ["alone", "before a sample", "after a batch"])
+def test_large_items_of_a_generator_do_not_pile_up(where):
     alive = weakref.WeakSet()
 
-    def frames(count):
-        for _ in range(count):
+    def frames(_):
+        for _ in range(600):
             alive.add(image := Image(1 << 20))
             yield {"image": image}
 
-    chain = fusion.transform(lambda frame: len(alive), LABEL, fusion.AS_PAIRS)
-    assert max(fusion.expand(frames, LABEL, chain).one(600)) <= fusion.ITEMS_AT_FIRST + 1
+    if where == "before a sample":
+        frames = placed_items.adapt(plan.FlatMapPlaced(frames, None), frames)
+    chain = fusion.expand(frames, LABEL, fusion.AS_PAIRS)
+    if where == "after a batch":
+        chain = fusion.in_batches(list, 1, LABEL, chain)
+    assert max(len(alive) for _ in chain.one(Placed("", 0))) <= 2 * fusion.ITEMS_AT_FIRST
+
+
+def test_a_batch_has_no_origin_even_if_its_results_are_taken_at_once():
+    chain = fusion.in_batches(lambda _: [origin()], 1, LABEL, fusion.all_or_none(fusion.AS_PAIRS))
+    with providing_origins(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
+        list(chain.one("a line"))
 
 
 def test_the_next_step_sees_what_a_generator_changes_later():

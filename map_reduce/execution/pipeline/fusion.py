@@ -149,10 +149,10 @@ def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemCha
     step = running_as(label, _expand)
     if rest.frame is None:
         return _put_before(partial(step, function, None), label, rest)
-    count, frames = StepCount(label), list[Any]()
+    count = StepCount(label)
 
     def streams(items: Iterable[Any]) -> Iterator[ItemPairs]:
-        remaining = iter(items)
+        remaining, frames = iter(items), list[Any]()
         while True:
             yield rest.many(step(function, frames, label, count, remaining))
             if not frames:
@@ -308,9 +308,7 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
             held += islice(remaining, wanted - len(held))
             if len(held) < wanted:
                 break
-            in_time = wanted * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
-            fitting = min(int(in_time), LIST_BYTES_MAX // _estimate_bytes(held[-1]))
-            length = max(2, min(8 * length, fitting, ITEMS_AT_A_TIME))
+            length = _choose_length(held, start_s)
             finished = _count_finished(held) if may_change else wanted
             items, held = held[:finished], held[finished:]
             yield items
@@ -320,6 +318,13 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
     except BaseException as error:
         raise StepFailure(label, item, error) from error
     yield held
+
+
+def _choose_length(items: list[Any], start_s: float) -> int:
+    """Return the length of the list after this one, which was filled since ``start_s``."""
+    in_time = len(items) * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
+    fitting = min(int(in_time), LIST_BYTES_MAX // _estimate_bytes(items[-1]))
+    return max(2, min(8 * len(items), fitting, ITEMS_AT_A_TIME))
 
 
 def _estimate_bytes(item: Any) -> int:
@@ -407,12 +412,16 @@ def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> 
     """Return the pairs of a batch. Meanwhile ``origin()`` raises, as a batch has many records."""
 
     def in_lists() -> Iterator[list[Any]]:
-        pairs = iter(run(batch))
+        pairs = chain.from_iterable(map(run, [batch]))  # ``run`` itself can call functions
+        length = ITEMS_AT_FIRST
         while True:
+            start_s = time.perf_counter()
             with providing_origins(lambda: None):
-                some = list(islice(pairs, ITEMS_AT_A_TIME))
-            if not some:
-                return
+                some = list(islice(pairs, length))
+            if len(some) < length:
+                break
+            length = _choose_length(some, start_s)
             yield some
+        yield some
 
     return chain.from_iterable(in_lists())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -108,13 +108,25 @@ def adapt(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFuncti
     return partial(_expand, function, seeder)
 
 
-def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterator[Placed]:
-    results, count = fusion.iterate_results(_call(function, seeder, placed)), 0
+def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
+    results, place = _call(function, seeder, placed), placed.place
+    items = fusion.iterate_results(results)
+    if seeder is not None:
+        items = _in_seeded_runs(items, function, seeder, place)
+    parts = (Placed(_extend(place, number), item) for number, item in enumerate(items, 1))
+    is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
+    return [*parts] if is_short_list else parts  # a list is not searched for items in use
+
+
+def _in_seeded_runs(
+    results: Iterator[Any], function: ItemFunction, seeder: Seeder, place: str
+) -> Iterator[Any]:
+    count = 0
     while some := [*islice(results, RESULTS_PER_SEED)]:
-        for count, item in enumerate(some, count + 1):  # noqa: B020  it goes on counting
-            yield Placed(_extend(placed.place, count), item)
-        if seeder is not None and len(some) == RESULTS_PER_SEED:
-            seeder.prepare(function, f"{placed.place}\0after {count}")
+        yield from some
+        count += len(some)
+        if len(some) == RESULTS_PER_SEED:
+            seeder.prepare(function, f"{place}\0after {count}")
 
 
 class _FromFailedBatch(NamedTuple):

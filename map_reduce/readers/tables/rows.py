@@ -90,7 +90,8 @@ class TableRows(RecordKind):
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
-            piece_bytes *= max(1, len(table.names) // read_count)  # a row's size counts all columns
+            # A row's size counts all columns, but those that are read can be the large ones.
+            piece_bytes *= max(1, min(len(table.names) // read_count, BATCH_FACTOR))
             rows_max = READ_ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
