@@ -9,6 +9,7 @@ from decimal import Decimal
 import pytest
 
 from map_reduce import errors, reducers
+from map_reduce.client.pipeline import later_steps
 from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
 
 SHUFFLES = {
@@ -18,6 +19,11 @@ SHUFFLES = {
     "count": lambda numbers: numbers.count_by().map(lambda pair: pair[0]),
     "join": lambda numbers: numbers.join(numbers, lambda n: n, "outer").map(lambda pair: pair[0]),
 }
+
+
+@pytest.fixture(autouse=True)
+def steps_in_small_reduce_tasks(monkeypatch):
+    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
 
 
 def run(pipeline):
@@ -52,6 +58,35 @@ def test_slow_steps_are_left_to_the_next_stage_in_order_and_called_once(read, ca
     assert items == sorted((n for n in range(24) if n % 3), reverse=reverse)
     assert calls.count("work") == 24
     assert len(items) < stages[-2].items < 24
+
+
+def test_few_items_are_left_to_the_next_stage(read, monkeypatch):
+    monkeypatch.undo()
+    items, stages = run(read(range(10)).distinct().filter(lambda n: n == 3))
+    assert (items, stages[0].items) == ([3], 10)
+
+
+def test_slow_items_are_left_to_the_next_stage_after_many_quick_ones(read):
+    def drop(n):
+        return n >= 20_000 and threading.Event().wait(0.3)
+
+    _, stages = run(read(range(20_004)).sort().filter(drop))
+    assert stages[-2].items > 0
+
+
+def test_each_copy_of_an_item_gets_its_own_call(read, calls):
+    numbers = read(range(3)).distinct()
+    assert numbers.concat(numbers).map(calls.noting("map")).count() == 6
+    assert calls.count("map") == 6
+
+
+def test_many_items_that_are_only_counted_by_key_are_not_stored(read):
+    items, stages = run(read([100]).distinct().flat_map(lambda n: ["a"] * n).count_by())
+    assert (items, stages[0].items) == ([("a", 100)], 1)
+
+
+def test_views_of_bytes_are_not_taken_for_packed_rows(read):
+    assert read([b"ab", b"\x01"]).map(memoryview).sort(len).collect() == [b"\x01", b"ab"]
 
 
 def test_the_results_of_one_item_keep_their_order_after_a_descending_sort(read):

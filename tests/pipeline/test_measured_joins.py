@@ -3,7 +3,7 @@
 import pytest
 from random_pipelines import join_lists
 
-from map_reduce.client.pipeline import planner
+from map_reduce.client.pipeline import join_planner
 from map_reduce.jobs.scheduling import stages
 
 FEW = [(number, "few") for number in (0, 1, 1, None, -1)]
@@ -13,7 +13,7 @@ MANY = [(number // 2, "x" * 50) for number in range(2000)]
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 2000)
-    monkeypatch.setattr(planner, "NARROWED_BYTES_MIN", 0)
+    monkeypatch.setattr(join_planner, "NARROWED_BYTES_MIN", 0)
 
 
 def check(pipeline, expected):

@@ -11,7 +11,7 @@ from random_pipelines import JOINS, Case, draw_case, join_lists
 from simulated_pipelines import full_memory, simulate_case
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.pipeline import later_steps, planner
+from map_reduce.client.pipeline import join_planner, later_steps
 from map_reduce.jobs.scheduling import stages
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.virtual_cluster import pool
@@ -74,6 +74,11 @@ def test_embedded(server, broadcasts, seeds):
         check(draw_case(server, seed), seed)
 
 
+@pytest.fixture(autouse=True)
+def steps_in_small_reduce_tasks(monkeypatch):
+    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+
+
 @seeds(3, 20)
 def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
     monkeypatch.setattr(later_steps, "with_later_steps", lambda plan, options: plan)
@@ -85,8 +90,8 @@ def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
 def test_with_tiny_thresholds(server, seeds, monkeypatch):
     """Only some sides are broadcast, all rows are packed, and large sides are narrowed."""
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 600)
-    monkeypatch.setattr(planner, "PACKED_SIDE_BYTES_MIN", 0)
-    monkeypatch.setattr(planner, "NARROWED_BYTES_MIN", 0)
+    monkeypatch.setattr(join_planner, "PACKED_SIDE_BYTES_MIN", 0)
+    monkeypatch.setattr(join_planner, "NARROWED_BYTES_MIN", 0)
     for seed in seeds:
         check(draw_case(server, 4000 + seed), 4000 + seed)
 

@@ -17,8 +17,9 @@ from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.recognition import list_inferred_types
 from map_reduce.client.job_control import JobControl
+from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.planner import NAME_CHARACTERS_MAX, Planned
+from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.recognition import recognise_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit

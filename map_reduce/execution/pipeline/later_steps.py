@@ -3,7 +3,7 @@ stored.
 
 A reduce task cannot be divided among workers, as a map task can. So if the steps prove slow, it
 stores its remaining items as :class:`Deferred`, and the next stage runs the steps on those. For
-slow steps, that costs next to nothing.
+slow steps or few items, that costs next to nothing.
 
 Stored pickles name :class:`Deferred`.
 """
@@ -22,6 +22,7 @@ from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.pipeline.fusion import ItemChain, StepCount
 from map_reduce.execution.pipeline.packing import unpack_items
+from map_reduce.execution.pipeline.plan import LaterSteps
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import are_plain
@@ -31,8 +32,12 @@ from map_reduce.messages.work import OutputPart
 from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import kinds_of
 
-SLOW_ITEM_S, SLOW_TOTAL_S = 200e-6, 0.05
-"""The steps are slow if they have taken this long for each item, and this long in all."""
+SLOW_ITEM_S, CHECK_S = 200e-6, 0.05
+"""The steps are slow if they take this long for each item. That is checked after each CHECK_S."""
+
+SPARE_S_MAX = 0.5
+"""Quick items make up for slow ones only so far, since the last items of a sort can be the slow
+ones."""
 
 RESULTS_AT_A_TIME_MAX = 1 << 14
 
@@ -65,7 +70,6 @@ class LaterStepsWriter(ResultWriter):
 
     Args:
         steps: a chain whose pairs have the items as values; None defers all items.
-        combiner: the reducer of the next shuffle, if that gets the steps' items as they are.
         note_life: tells the node that the task makes progress, since one key can have many items.
         count: gets the number of the items that the reduce gives.
     """
@@ -75,7 +79,7 @@ class LaterStepsWriter(ResultWriter):
         output: ResultWriter,
         form: ReducedItems,
         steps: ItemChain | None,
-        combiner: Reducer | None,
+        later: LaterSteps,
         note_life: Callable[[], None],
         count: StepCount,
     ) -> None:
@@ -83,11 +87,11 @@ class LaterStepsWriter(ResultWriter):
         self._output = output
         self._form = form
         self._steps = steps
-        self._combiner = combiner
+        self._later = later
         self._note_life = note_life
         self._count = count
-        self._spent_s = 0.0
-        self._items_in = 0
+        self._spare_s = 0.0
+        self._spent_s, self._items_in = 0.0, 0  # since the last check
         self._results_at_a_time = 1
 
     def flush(self) -> None:
@@ -108,7 +112,7 @@ class LaterStepsWriter(ResultWriter):
         if self._steps is not None:
             pairs = self._steps.many(self._while_quick(items))
             try:
-                self._store(map(itemgetter(1), pairs), self._combiner)
+                self._store(map(itemgetter(1), pairs), self._later.combiner)
             except StepFailure as failed:
                 raise _explain(failed) from failed.error
         self._store(map(Deferred, items), None)
@@ -120,9 +124,13 @@ class LaterStepsWriter(ResultWriter):
         for item in items:
             yield item
             count += 1
-            if (spent_s := now() - start_s) > SLOW_TOTAL_S and spent_s > count * SLOW_ITEM_S:
-                self._steps = None
-                break
+            if (spent_s := now() - start_s) > CHECK_S:
+                self._note_life()
+                self._spare_s = min(SPARE_S_MAX, self._spare_s + count * SLOW_ITEM_S - spent_s)
+                if self._spare_s < 0:
+                    self._steps = None
+                    break
+                start_s, count = now(), 0
         self._spent_s, self._items_in = now() - start_s, count
 
     def _store(self, results: Iterator[Any], combiner: Reducer | None) -> None:
@@ -138,6 +146,8 @@ class LaterStepsWriter(ResultWriter):
             self._note_life()
 
     def finish(self) -> OutputPart:
+        if self._count.items_out + len(self.values) < self._later.items_min:
+            self._steps = None
         self.flush()
         part = self._output.finish()
         self.bytes = self._output.bytes

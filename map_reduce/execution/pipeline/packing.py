@@ -29,6 +29,7 @@ PACKED_BYTES_MAX = 4 << 10
 ROWS_AT_A_TIME = 256
 
 _SIMPLE = SCALARS | {Decimal, date, datetime, time, timedelta}
+_ARRIVE_AS_BYTES = frozenset((bytes, memoryview))
 _PICKLE = pickle.PROTO[0]
 
 _decode = msgpack.Decoder().decode
@@ -43,7 +44,10 @@ def pack_items(items: list[Any]) -> list[Any]:
             packs_rows = max(map(len, rows)) <= PACKED_BYTES_MAX
             packed += rows
         else:
-            packed += [pickle.dumps(item, 5) if type(item) is bytes else item for item in some]
+            packed += [
+                pickle.dumps(bytes(item), 5) if type(item) in _ARRIVE_AS_BYTES else item
+                for item in some
+            ]
         size = ROWS_AT_A_TIME
     return packed
 

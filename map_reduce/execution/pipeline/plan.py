@@ -377,11 +377,13 @@ class LaterSteps(msgspec.Struct, frozen=True):
     Attributes:
         combiner: the ready-made reducer that gets their results next, if there is one.
         is_counted: whether only the number of their results is needed.
+        items_min: a task with fewer items leaves them to the next stage.
     """
 
     operations: tuple[ItemOperation, ...]
     combiner: Reducer | None = None
     is_counted: bool = False
+    items_min: int = 0
 
 
 class PlannedStage(msgspec.Struct, frozen=True):
@@ -424,6 +426,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
         stores = output if isinstance(output, StoreItems) else StoreItems()
         policy = None if self.call is None else self.call.policy
+        is_quick = isinstance(output, Shuffle) and not output.calls_functions
         return Stage(
             self.name,
             tuple(feed.input for feed in self.feeds),
@@ -434,7 +437,8 @@ class PlannedStage(msgspec.Struct, frozen=True):
             records_at_a_time=self.batch_size if stores.limit is None else 0,
             calls=None if policy is None else CallLimits(policy.concurrency, policy.rate_per_s),
             joined_bytes=JOINED_BYTES if policy is None and stores.limit is None else 0,
-            reduces_quickly=isinstance(output, Shuffle) and not output.calls_functions,
+            reduces_quickly=is_quick
+            and not isinstance(output, JoinGroups),  # it can multiply items
         )
 
 

@@ -200,9 +200,7 @@ class _StageProgram:
         count = fusion.StepCount(output.label)
         if task.meter is not None:
             task.meter.watch([count])
-        return later_steps.LaterStepsWriter(
-            writer, form, steps, later.combiner, task.note_life, count
-        )
+        return later_steps.LaterStepsWriter(writer, form, steps, later, task.note_life, count)
 
     def _sort_functions(
         self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask

@@ -1,0 +1,117 @@
+"""Builds the stages of a plan from *flows*: feeds whose operations have not run yet."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from map_reduce.client.pipeline import steps
+from map_reduce.errors import ConfigError, shortened
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.plan import Feed, ItemOperation, PlannedStage, StageOutput
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.messages.stages import STAGES_MAX, StageInput
+from map_reduce.util.redaction import redact_links
+
+NAME_CHARACTERS_MAX = 80
+
+_Labelled = TypeVar("_Labelled", bound=ItemOperation | StageOutput)
+
+
+class Flow(NamedTuple):
+    """The items of a step.
+
+    Attributes:
+        names: the steps whose operations the feeds have.
+        samples: the most samples on a way from a source to here.
+        is_fresh_group: whether the items are groups that no other step takes.
+    """
+
+    feeds: tuple[Feed, ...]
+    names: tuple[str, ...] = ()
+    samples: int = 0
+    is_fresh_group: bool = False
+
+    @property
+    def follows_batch(self) -> bool:
+        return any(map(_has_batches, self.feeds))
+
+    @property
+    def calls_functions(self) -> bool:
+        operations = (operation for feed in self.feeds for operation in feed.operations)
+        return any(hasattr(operation, "function") for operation in operations)
+
+
+class StageBuilder:
+    """The stages of a plan so far.
+
+    Attributes:
+        numbers: those of the steps, as people count them.
+    """
+
+    def __init__(self, is_cached: bool) -> None:
+        self.is_cached = is_cached
+        self.stages: list[PlannedStage] = []
+        self._labels = count(1)
+        self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
+        self.numbers: dict[steps.Step, int] = {}
+
+    def add(self, flow: Flow, step: steps.Step, operation: ItemOperation) -> Flow:
+        """Fuse an operation with those of the flow."""
+        operation = self.label(operation, step)
+        feeds = tuple(_with_operation(feed, operation) for feed in flow.feeds)
+        return Flow(feeds, (*flow.names, step.name), flow.samples)
+
+    def store(self, flow: Flow) -> Flow:
+        """Run the flow's operations, if it has any, in a stage that stores their items."""
+        if not any(feed.operations for feed in flow.feeds):
+            return flow
+        return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
+
+    def cut(self, flow: Flow, step: steps.Step, output: StageOutput, name: str = "") -> Flow:
+        """End a stage with the output of this step. ``name`` replaces that of the step."""
+        names = flow.names[:-1] if flow.names[-1:] == (step.name,) else flow.names
+        output = self.label(output, step)
+        output = replace(output, label=output.label._replace(follows_batch=flow.follows_batch))
+        return self.add_stage(flow._replace(names=(*names, name or step.name)), output)
+
+    def add_stage(self, flow: Flow, output: StageOutput) -> Flow:
+        if len(self.stages) == STAGES_MAX:
+            raise ConfigError(
+                f"the pipeline needs more than {STAGES_MAX} stages. Run a part of it, and go on "
+                "from its results: server.read(part.start())"
+            )
+        self.stages.append(PlannedStage(name_stage(*flow.names), flow.feeds, output))
+        return Flow((Feed(StageInput(len(self.stages))),), samples=flow.samples)
+
+    def label(self, value: _Labelled, step: steps.Step) -> _Labelled:
+        number = f"step {self.numbers[step]}, " if step in self.numbers else ""
+        label = next(self._helper_labels if step.name == steps.HELPER else self._labels)
+        return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
+
+    def pack_last_stage(self, packs: bool) -> None:
+        """Say whether the last stage packs its rows. With a cache, no stage does."""
+        self.stages[-1] = replace(self.stages[-1], packs=packs and not self.is_cached)
+
+
+def merge(first: Flow, second: Flow) -> Flow:
+    """Return the items of one flow, and then those of another."""
+    names = (*first.names, *(name for name in second.names if name not in first.names))
+    return Flow((*first.feeds, *second.feeds), names, max(first.samples, second.samples))
+
+
+def _with_operation(feed: Feed, operation: ItemOperation) -> Feed:
+    if _has_batches(feed) or isinstance(operation, plan.MapBatches):
+        operation = replace(operation, label=operation.label._replace(follows_batch=True))
+    return Feed(feed.input, (*feed.operations, operation))
+
+
+def _has_batches(feed: Feed) -> bool:
+    return any(isinstance(operation, plan.MapBatches) for operation in feed.operations)
+
+
+def name_stage(*names: str) -> str:
+    shown = [name for name in names if name != steps.HELPER] or names[:1]
+    return shortened(redact_links(", ".join(shown)), NAME_CHARACTERS_MAX)
