@@ -113,5 +113,6 @@ def _has_batches(feed: Feed) -> bool:
 
 
 def name_stage(*names: str) -> str:
+    """Return the name of a stage with these steps."""
     shown = [name for name in names if name != steps.HELPER] or names[:1]
     return shortened(redact_links(", ".join(shown)), NAME_CHARACTERS_MAX)

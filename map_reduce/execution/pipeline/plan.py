@@ -324,6 +324,8 @@ class Shuffle(StageOutput, frozen=True):
 
 
 class ReduceGroups(Shuffle, frozen=True):
+    """Gives each key with what ``reduce`` makes of its values."""
+
     reduce: Callable[[Any, Any], Any]
     combine: Callable[[Any, Any], Any] | None
 

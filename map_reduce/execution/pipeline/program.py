@@ -194,7 +194,7 @@ class _StageProgram:
         form = later_steps.ReducedItems(
             has_keys=isinstance(output, plan.ReduceGroups | plan.CountGroups),
             is_packed=self._gets_packed_items,
-            needs_copies=isinstance(output, plan.ReduceGroups) and _calls_functions(output.reduce),
+            needs_copies=isinstance(output, plan.ReduceGroups) and output.calls_functions,
         )
         writer = _choose_writer(self._stage)(path, digests)
         count = fusion.StepCount(output.label)
@@ -407,10 +407,6 @@ def _traced(
 def _written_key(stage: plan.PlannedStage) -> Any:
     """Return the key under which a stage stores its items, as the user has given it."""
     return as_written(getattr(stage.operations[-1], "key", None))
-
-
-def _calls_functions(reduce: Any) -> bool:
-    return not isinstance(reduce, reducers.Reducer) or reduce.calls_functions
 
 
 def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:
