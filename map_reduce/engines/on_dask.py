@@ -21,7 +21,7 @@ from concurrent.futures import CancelledError, Future
 from typing import Any, NamedTuple
 
 import distributed
-from distributed.comm import get_address_host
+from distributed.comm.addressing import get_address_host
 from distributed.utils import sync
 
 from map_reduce.engines import EngineCall, EngineFunction, Replicated, Returned
@@ -144,7 +144,7 @@ class DaskEngine:
 
     def _copy(self, kept: DaskKept, worker: str) -> Any:
         """Let a worker take a copy. Returns its future, without which Dask deletes it."""
-        future = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
+        future: Any = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
         whole = kept.keys, 0, kept.size_bytes
         self._client.run(
             _take_copy,

@@ -184,7 +184,8 @@ def test_a_real_engine_loses_a_worker_with_parts(kind, tmp_path, monkeypatch):
         assert not saved
         cluster.kill_worker()
         assert_paid_once(handle, tmp_path)
-        wait_until(lambda: not cluster.count_kept())
+        gc.enable()  # the errors of the engine can refer to its data in cycles
+        wait_until(lambda: gc.collect() >= 0 and not cluster.count_kept())
 
 
 @pytest.mark.engines
