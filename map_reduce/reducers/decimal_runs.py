@@ -11,8 +11,10 @@ Pickles of map outputs name the classes of this module.
 from __future__ import annotations
 
 import decimal
+from collections import deque
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
+from operator import pos
 from typing import Any, NamedTuple
 
 from map_reduce.reducers.batching import LazyValues
@@ -88,10 +90,12 @@ def pack_run(numbers: Sequence[Decimal]) -> tuple[Any, ...]:
 
 
 def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
-    """Return the sum of Decimals in the current context, or None if an addition is rounded."""
+    """Return the sum of Decimals in the current context, or None if it rounds one of them or an
+    addition. Such long numbers need a wider context, also for their mean."""
     flags = decimal.getcontext().flags
     was_rounded, flags[decimal.Rounded] = flags[decimal.Rounded], False
     try:
+        deque(map(pos, numbers), maxlen=0)
         total = sum(numbers[1:], numbers[0])
         return None if flags[decimal.Rounded] else total
     except decimal.DecimalException:

@@ -32,6 +32,8 @@ def combine(reducer, runs):
 @example([["-0"] * 9], decimal.Context())
 @example([["1E+3"] * 9], decimal.Context())
 @example([["9.999"] * 9 + ["-9.999"] * 9], decimal.Context(prec=4))
+@example([["1.004" + "1" * 30]], decimal.Context())
+@example([["1.0001", "-1", "0"]], decimal.Context(prec=4))
 @example([["1000"], ["1.004"] * 9], decimal.Context(prec=4))
 def test_the_result_is_that_of_the_sequential_sum(texts, context):
     runs = [[*map(Decimal, run)] for run in texts]
