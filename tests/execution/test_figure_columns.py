@@ -130,6 +130,18 @@ def test_texts_in_other_layouts_become_no_rows(with_compiled_part, tmp_path, lay
     assert (found[0], mapped) == ([*map(repr, expected)], [])
 
 
+@pytest.mark.parametrize("last_day", [0, 3_000_000])
+def test_a_value_in_another_column_makes_its_row_bad(with_compiled_part, tmp_path, last_day):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    days = pa.array([0] * 9 + [last_day], pa.int32()).view(pa.date32())
+    parquet.write_table(pa.table({"k": ["a"] * 10, "day": days}), tmp_path / "table")
+    mapped = []
+    results, _, skipped = run("k", [], split_of(tmp_path / "table", Rows("table")), mapped)
+    bad = int(last_day > 0)
+    assert (results, len(skipped)) == ([repr(("a", {"rows": 10 - bad}))], bad)
+    assert bad or not mapped
+
+
 def test_usual_cells_of_each_type_become_no_rows(with_compiled_part, tmp_path):
     kinds = [kind for kind in TEXTS if kind]
     rules = CellRules(tuple(ColumnType(kind, kind) for kind in kinds), is_settled=True)

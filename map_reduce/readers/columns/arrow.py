@@ -16,6 +16,7 @@ from pyarrow import types
 from map_reduce.readers.columns import cells
 from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
+from map_reduce.readers.tables.unread_columns import drop_checked
 from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.native import compiled
 
@@ -30,8 +31,9 @@ def scan_table(
     """Yield the rows of a table, of which the first has this number. Raises as its reader does."""
     for batch, bytes_in in read_record_batches(lines, pieces):
         has_all = {*wanted.names} <= {*batch.schema.names}
-        rows = batch.select(wanted.names) if has_all else batch
-        columns = _describe_columns(rows, wanted) if has_all and wanted.scans else None
+        rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch
+        scans = has_all and wanted.scans and _are_others_valid(rows, wanted.names)
+        columns = _describe_columns(rows, wanted) if scans else None
         start, unusual_rows = 0, 1 if columns else ROWS_MAX
         while start < len(rows):
             if columns:
@@ -47,6 +49,11 @@ def scan_table(
                 yield range(number + start, number + end), dicts, bytes_in
             start, unusual_rows = end, min(4 * unusual_rows, ROWS_MAX)
         number += len(rows)
+
+
+def _are_others_valid(batch: Any, names: tuple[str, ...]) -> bool:
+    """Return whether no value outside of these columns can make its row bad."""
+    return drop_checked(batch, {*batch.schema.names} - {*names}).num_columns == len(names)
 
 
 def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:

@@ -64,8 +64,8 @@ class WantedCells(NamedTuple):
 
     Attributes:
         function: says which they are.
-        scans: whether plain rows can come as :class:`ScannedRows`. The other columns of Parquet and
-            Arrow are left out in any case, so that this does not change which rows are bad.
+        scans: whether plain rows can come as :class:`ScannedRows`. This does not change which
+            rows are bad.
     """
 
     function: Fields | FigureFields
@@ -76,6 +76,12 @@ class WantedCells(NamedTuple):
         """The different names of the cells; () if one is given by its number."""
         fields = self.function.all
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
+
+    @property
+    def sole_names(self) -> tuple[str, ...]:
+        """The names, if the other columns of Parquet and Arrow are left out without a check. For an
+        ``aggregate``, a value in any column can make a row bad, as for other steps."""
+        return () if isinstance(self.function, FigureFields) else self.names
 
     @property
     def roles(self) -> tuple[int, int]:
