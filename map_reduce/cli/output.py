@@ -61,7 +61,7 @@ def prepare_output(options: argparse.Namespace) -> None:
     if header and folder is None:
         raise ConfigError("--write-header is for saved files: add --output FOLDER --format csv")
     check_header(header, format or "csv")  # without a format, that of the job counts
-    saving = check_save_options(options.mode or "error", options.partition_by, options.single_file)
+    saving = choose_save_options(options)
     if saving != SaveOptions() and (folder is None or options.by is not None):
         raise ConfigError("--mode, --single-file and --partition-by need --output, without --by")
     if folder is not None:
@@ -69,6 +69,11 @@ def prepare_output(options: argparse.Namespace) -> None:
         open_destination(folder, None, saving, chosen).check()
     elif options.by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
+
+
+def choose_save_options(options: argparse.Namespace) -> SaveOptions:
+    """Return what the flags say about saved files. Raises ConfigError."""
+    return check_save_options(options.mode or "error", options.partition_by, options.single_file)
 
 
 def save_output(

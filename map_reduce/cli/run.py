@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from contextlib import AbstractContextManager, nullcontext
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +15,7 @@ from map_reduce.cli.output import (
     SKIP_ADVICE,
     Printer,
     check_bad_records_file,
+    choose_save_options,
     choose_style,
     plain_warnings,
     prepare_output,
@@ -117,7 +119,8 @@ def run_job(options: argparse.Namespace) -> int:
         results = query.apply(server.read(source, options=job_options), limits)
         if _is_preview(options, query):
             return _preview(results, query, printer, options)
-        return _follow(server, _start_pipeline(results, query, options), query, printer, options)
+        with _start_pipeline(results, query, options) as handle:
+            return _follow(server, handle, query, printer, options)
 
 
 def _is_preview(options: argparse.Namespace, query: Query) -> bool:
@@ -177,14 +180,15 @@ def _start_job(
 
 def _start_pipeline(
     results: Pipeline[Any], query: Query, options: argparse.Namespace
-) -> PipelineHandle[Any]:
+) -> AbstractContextManager[PipelineHandle[Any]]:
     if options.output is None:
-        return results.start()
+        return nullcontext(results.start())
     format = options.format or "jsonl"
     if query.has_results_of_job:
-        return results._start_as_job(format)
+        return nullcontext(results._start_as_job(format))
     convert = query.layout.to_row if options.partition_by else query.layout.converter(format)
-    return results.map(convert).start(save_as=format, partition_by=options.partition_by)
+    saving = choose_save_options(options)
+    return results.map(convert)._start_to_save(options.output, format, saving, options.write_header)
 
 
 def _preview(

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce import Csv, Options, Parquet, ServerInterface
+from map_reduce.cli.entry_point import main
 from map_reduce.client.pipeline import saving
 from map_reduce.client.results import staged_files
 from map_reduce.errors import ConfigError, MapError
@@ -135,6 +136,15 @@ def test_the_cache_does_not_depend_on_the_destination(tmp_path, changed, calls):
             [path] = lines.save(tmp_path / name, "lines")
             assert path.stat().st_size == 100_001
     assert (calls.count("widen"), len(changed)) == (1, 2)
+
+
+def test_the_shell_stages_the_files_of_a_query(tmp_path, changed):
+    source, out, text = tmp_path / "rows.csv", tmp_path / "out", "a" * 100_000
+    source.write_text(f"name,n\n{text},2\n")
+    query = ["--key", "name", "--value", "n", "--reduce", "sum"]
+    assert main(["run", str(source), *query, "--output", str(out), "--write-header", "x,y"]) == 0
+    assert [*changed] == [False]
+    assert contents(out)["part-00000.csv"].decode().split() == ["x,y", f"{text},2"]
 
 
 def finish_task(folder: Path, output: Path, host: str = "elsewhere"):

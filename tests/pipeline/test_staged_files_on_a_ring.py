@@ -10,6 +10,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.errors import NoNodeError
 from map_reduce.execution.pipeline import staging
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
@@ -46,16 +47,19 @@ def test_the_script_writes_next_to_nothing_of_a_sort(server, tmp_path):
     assert "".join(map(Path.read_text, saved)) == "".join(sorted(lines))
 
 
-def test_another_handle_publishes_the_files_of_an_interrupted_save(server, tmp_path, monkeypatch):
+@pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, NoNodeError])
+def test_another_handle_publishes_the_files_of_an_interrupted_save(
+    server, tmp_path, monkeypatch, error
+):
     started = []
 
     def interrupt(handle, *_, **__):
         started.append(handle.id)
-        raise KeyboardInterrupt
+        raise error
 
     with monkeypatch.context() as patch:
         patch.setattr(PipelineHandle, "save", interrupt)
-        with pytest.raises(KeyboardInterrupt):
+        with pytest.raises(error):
             server.read(["a"]).map(lambda a: {"x": a * 100_000}).save(tmp_path, "csv", header=False)
     handle = server.attach(*started)
     handle.wait(WAIT_S)

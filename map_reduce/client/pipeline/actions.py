@@ -9,6 +9,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
@@ -37,9 +38,10 @@ from map_reduce.job import Options
 from map_reduce.util import text_traps
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.user_warnings import one_run
-from map_reduce.writers.formats import TASK_FORMATS, check_format, check_header
+from map_reduce.writers.formats import TASK_FORMATS, Header, check_format, check_header
 
 if TYPE_CHECKING:
+    from map_reduce.client.results.save_options import SaveOptions
     from map_reduce.execution.pipeline.staging import Staging
 
 T_co = TypeVar("T_co", covariant=True)
@@ -254,7 +256,6 @@ class Actions(Generic[T_co]):
             OutputError: ``mode`` does not allow the files that are there, or an item cannot be
                 written in this format.
         """
-        from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save_options
 
         if format:
@@ -264,15 +265,7 @@ class Actions(Generic[T_co]):
         check_format(format, TASK_FORMATS)
         check_header(header, format)
         destinations.open_destination(folder, storage_options, options, format).check()
-        columns = options.partition_by
-        output = plan.WritePartitions(format, columns) if columns else plan.WriteFiles(format)
-        handle = None
-
-        def goes_on() -> bool:
-            return handle is not None and not self._runner.session.is_embedded
-
-        with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
-            handle = self._run(name_call("save", format), output, staging=staging)
+        with self._start_to_save(folder, format, options, header, storage_options) as handle:
             return handle.save(
                 folder, format, header=header, storage_options=storage_options, **options._asdict()
             )
@@ -329,6 +322,30 @@ class Actions(Generic[T_co]):
         fused = with_later_steps(planned.plan, options)
         text = explain.describe_plan(planned._replace(plan=fused), reuse)
         return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
+
+    @contextmanager
+    def _start_to_save(
+        self,
+        folder: str | os.PathLike[str],
+        format: str,
+        options: SaveOptions,
+        header: Header,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> Iterator[PipelineHandle[T_co]]:
+        """Start a run whose tasks stage their files in this folder. The block must save them."""
+        from map_reduce.client.pipeline import saving
+
+        check_format(format, TASK_FORMATS)
+        columns = options.partition_by
+        output = plan.WritePartitions(format, columns) if columns else plan.WriteFiles(format)
+        handle: PipelineHandle[T_co] | None = None
+
+        def goes_on() -> bool:
+            return handle is not None and not self._runner.session.is_embedded
+
+        with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
+            handle = self._run(name_call("save", format), output, staging=staging)
+            yield handle
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""

@@ -29,6 +29,7 @@ from map_reduce.client.results.staged_files import (
     open_staging,
     remove_staging,
 )
+from map_reduce.errors import NoNodeError, Unreachable
 from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.files import open_file_writer
 from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_header
@@ -54,7 +55,7 @@ def staging_in(
 ) -> Iterator[Staging | None]:
     """Yield the place for the files of a run's tasks, or None if this process has to write them.
 
-    It is removed at the end. But if the job goes on after an interrupt, it keeps the place.
+    It is removed at the end. But a job that goes on without this script keeps the place.
     """
     destination = locate_folder(folder)
     has_secret = is_address(destination) and redact_address(destination) != destination
@@ -67,7 +68,7 @@ def staging_in(
         goes_on = False
         try:
             yield staging if made else None
-        except KeyboardInterrupt:
+        except (KeyboardInterrupt, SystemExit, NoNodeError, Unreachable):
             goes_on = job_goes_on()
             raise
         finally:
