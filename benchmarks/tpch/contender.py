@@ -25,9 +25,12 @@ def run(contender: str, number: int, tables: Path) -> Answer:
         from tpch import with_duckdb
 
         return with_duckdb.run(number, tables)
+    from map_reduce import ServerInterface
     from tpch import with_pipelines
 
-    return with_pipelines.run(number, tables, names_columns=contender == "named")
+    with ServerInterface(quiet=True, progress=False) as server:
+        table = with_pipelines.open_tables(server, tables, names_columns=contender == "named")
+        return with_pipelines.answer(number, table)
 
 
 def main(contender: str, number: str, tables: str, answer_file: str) -> None:

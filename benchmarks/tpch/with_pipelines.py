@@ -7,15 +7,18 @@ from collections.abc import Callable
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from map_reduce import Parquet, Pipeline, ServerInterface, reducers
+from map_reduce import Parquet, reducers
 
 Row = dict[str, Any]
-Rows = Pipeline[Row]
 
-Tables = Callable[[str, str], Rows]
-"""Returns a table. It gets the table's name, and the names of the columns that the query needs."""
+if TYPE_CHECKING:  # workers import this module, but would not import a script
+    from map_reduce import Pipeline, ServerInterface
+
+    Rows = Pipeline[Row]
+    Tables = Callable[[str, str], Rows]
+    """Returns a table. It gets the table's name, and those of the columns that a query needs."""
 
 
 def open_tables(server: ServerInterface, folder: Path, *, names_columns: bool) -> Tables:
@@ -24,11 +27,6 @@ def open_tables(server: ServerInterface, folder: Path, *, names_columns: bool) -
         return server.read(Parquet(folder / f"{name}.parquet", columns=wanted))
 
     return read
-
-
-def run(number: int, folder: Path, *, names_columns: bool) -> list[tuple[Any, ...]]:
-    with ServerInterface(quiet=True, progress=False) as server:
-        return answer(number, open_tables(server, folder, names_columns=names_columns))
 
 
 def answer(number: int, table: Tables) -> list[tuple[Any, ...]]:
