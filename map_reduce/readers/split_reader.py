@@ -61,12 +61,12 @@ class Text(NamedTuple):
 
 
 def read_text_streams(
-    split: FileText, piece_bytes: int = 0, needed: tuple[str, ...] = ()
+    split: FileText, piece_bytes: int = 0, needed: tuple[str, ...] | None = None
 ) -> Generator[Text, None, None]:
     """Yield the texts of a split in order. Read each text before the next one.
 
-    ``piece_bytes``: how much to read at a time. ``needed``: the columns that a table must keep; ()
-    means all.
+    ``piece_bytes``: how much to read at a time. ``needed``: the columns that a table must keep for
+    a scanner; () means all, and None that there is no scanner.
 
     Raises (also while the pieces are read):
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: each
@@ -151,7 +151,10 @@ def read_downloaded_texts(split: FileText, piece_bytes: int) -> Generator[Text, 
 
 
 def _table_text(
-    file: OpenFile | RemoteFile, split: FileText, piece_bytes: int, needed: tuple[str, ...] = ()
+    file: OpenFile | RemoteFile,
+    split: FileText,
+    piece_bytes: int,
+    needed: tuple[str, ...] | None = None,
 ) -> Text:
     kind: Any = get_record_kind(split.format)
     pieces = kind.pieces(file, split, piece_bytes, needed)

@@ -56,19 +56,25 @@ class TableRows(RecordKind):
         return table.parts(pieces, 1 if self.batches else GROUP_PARTS_MAX)
 
     def pieces(
-        self, file: OpenFile, split: FileText, piece_bytes: int, needed: tuple[str, ...] = ()
+        self,
+        file: OpenFile,
+        split: FileText,
+        piece_bytes: int,
+        needed: tuple[str, ...] | None = None,
     ) -> Iterator[PieceAt]:
         """Yield the rows of a split as frames of about ``piece_bytes`` or more.
 
         Args:
-            needed: if the rows have all these columns, the others are left out.
+            needed: if the rows have all these columns, the others are left out. Unless it is None,
+                the rows are for a scanner, which is faster with long batches.
         """
         columns = self.rows.columns
         table = open_table(file, split, columns)
         renamed = table.wanted_names
         columns = (*renamed,) or columns
         names = columns or [*table.names, *parse_partition_columns(split.path, None, table.names)]
-        needed = tuple(dict.fromkeys(find_name(name, names) or name for name in needed))
+        is_scanned = needed is not None
+        needed = tuple(dict.fromkeys(find_name(name, names) or name for name in needed or ()))
         is_narrow = bool(needed) and not self.batches and {*needed} <= {*names}
         if is_narrow:
             columns = needed
@@ -86,7 +92,7 @@ class TableRows(RecordKind):
             split.path, columns or None, table.names, self.rows.texts
         )
         partition_values = restore_types(partition_values, split.path, table.metadata)
-        if self.batches or is_narrow:
+        if self.batches or is_narrow or (is_scanned and not needed):
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
