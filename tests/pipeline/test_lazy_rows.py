@@ -5,13 +5,11 @@ from decimal import Decimal
 from operator import length_hint
 
 import pytest
-from msgspec.structs import replace
 
 from map_reduce import Parquet
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.execution.batch_reader import read_batches
-from map_reduce.readers.split_reader import files_in_split
 from map_reduce.util.native import compiled
 
 pa = pytest.importorskip("pyarrow")
@@ -72,9 +70,7 @@ def test_a_large_column_among_many_unread_ones_comes_in_small_batches(tmp_path):
     unread = {f"c{number}": [0] * 200 for number in range(200)}
     texts = [f"{number:50000}" for number in range(200)]
     parquet.write_table(pa.table({"text": texts} | unread), tmp_path / "wide.parquet")
-    [split] = plan_file_splits(describe_input(Parquet(tmp_path / "wide.parquet")), 1).splits
-    [split] = files_in_split(split)
-    rows = replace(split.format.rows, unread=(*unread,))
-    split = replace(split, format=replace(split.format, rows=rows))
-    lengths = [len(batch.values) for batch in read_batches(split, None)]
+    source = describe_input(Parquet(tmp_path / "wide.parquet", columns=["text"]))
+    splits = plan_file_splits(source, 1).splits
+    lengths = [len(batch.values) for split in splits for batch in read_batches(split, None)]
     assert (sum(lengths), max(lengths) < 100) == (200, True)
