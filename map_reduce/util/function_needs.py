@@ -78,13 +78,14 @@ class FunctionNeeds:
 
 
 def find_own_keys(function: Any) -> set[Any] | None:
-    """Return the keys by which a function uses its argument; None if it can see more of it, or
-    passes it on."""
+    """Return the keys by which a function uses a row; None if it can see more of it, or passes it
+    on."""
     if not _is_readable(function, 0):
         return None
     code = function.__code__
     paths = {use.path for use in bytecode.find_part_uses(code, code.co_varnames[0])}
-    return None if () in paths else {path[0] for path in paths}
+    is_whole = any(not path or type(path[0]) is int for path in paths)  # it may unpack the row
+    return None if is_whole else {path[0] for path in paths}
 
 
 def _is_readable(function: Any, argument: int) -> bool:
@@ -127,10 +128,9 @@ def _list_texts(code: CodeType) -> Iterator[str]:
 
 def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType] | None:
     """Return the code of all functions that the workers can reach from what is sent, and from the
-    functions of a module; None if there is too much to search."""
-    module = namespace.get("__name__")
-    own = (value for value in namespace.values() if type(value) is FunctionType)
-    unseen = [*sent, *(function for function in own if function.__globals__ is namespace)]
+    functions and classes of a module; None if there is too much to search."""
+    own = (value for value in namespace.values() if callable(value) and _is_of(value, namespace))
+    unseen = [*sent, *own]
     seen: dict[int, object] = {}
     codes = []
     while unseen:
@@ -144,12 +144,19 @@ def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType]
         if type(value) is FunctionType:
             unseen += _list_used(value, namespace)
             codes.append(value.__code__)
-        elif not issubclass(kind, type) or getattr(value, "__module__", None) == module:
+        elif not issubclass(kind, type) or _is_of(value, namespace):
             unseen += filter(gc.is_tracked, gc.get_referents(value))
     return codes
 
 
+def _is_of(value: object, namespace: dict[str, Any]) -> bool:
+    """Whether a module has defined a class or a function, which may be decorated."""
+    is_plain = type(value) is FunctionType and value.__globals__ is namespace
+    return is_plain or getattr(value, "__module__", "") == namespace.get("__name__")
+
+
 def _list_used(function: FunctionType, namespace: dict[str, Any]) -> list[object]:
     used = [function.__closure__, function.__defaults__, function.__kwdefaults__, vars(function)]
-    names = _list_names(function.__code__) if function.__globals__ is namespace else ()
-    return [*used, *map(namespace.get, names)]
+    own = function.__globals__
+    is_followed = own is namespace or own.get("__name__") == "__main__"
+    return [*used, *map(own.get, _list_names(function.__code__) if is_followed else ())]

@@ -3,10 +3,11 @@
 import functools
 import operator
 import random
+from types import ModuleType
 
 import pytest
 
-from map_reduce.util.function_needs import FunctionNeeds
+from map_reduce.util.function_needs import FunctionNeeds, find_own_keys
 
 HELPERS = """
 def get_a(row): return row["a"]
@@ -78,7 +79,7 @@ STATEMENTS = [
 
 
 def define(source):
-    namespace = {"functools": functools, "__name__": "script"}
+    namespace = {"functools": functools, "__name__": "__main__"}
     exec(HELPERS + source, namespace)
     return namespace["function"]
 
@@ -128,10 +129,26 @@ def test_only_plain_functions_and_itemgetters_are_read():
         "def change():\n    global get_a\n    get_a = whole",
         "def change():\n    globals()['get_a'] = whole",
         "class Changer:\n    def run(self, module): module.get_a = whole\ndef use(): Changer()",
+        "class Changer:\n    def run(self):\n        global get_a\n        get_a = whole",
+        "@functools.cache\ndef change():\n    global get_a\n    get_a = whole",
     ],
 )
 def test_a_global_that_can_be_rebound_is_not_followed(rebinding):
     assert find(define(f"{rebinding}\nfunction = lambda row: get_a(row)")) == {()}
+
+
+def test_a_helper_of_the_script_can_rebind_a_global_of_another_module():
+    library = ModuleType("library")
+    exec("def get_a(row): return row['a']\ndef outer(row): return get_a(row)", vars(library))
+    function = define("def change(): library.get_a = whole\nfunction = lambda row: change()")
+    function.__globals__["library"] = library
+    assert find(library.outer) == {("a",)}
+    assert FunctionNeeds([function, library.outer]).find(library.outer) == {()}
+
+
+def test_unpacking_a_row_needs_all_its_keys():
+    assert find_own_keys(define("def function(row): first, second = row")) is None
+    assert find_own_keys(lambda row: row["a"]) == {"a"}
 
 
 def test_a_cell_is_followed_unless_something_that_is_sent_rebinds_it():
