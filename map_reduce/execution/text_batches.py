@@ -213,7 +213,7 @@ def _open_texts(split: FileText, wanted: WantedCells | None) -> Iterator[split_r
     if wanted is None:
         return read_text_streams(split)
     if get_record_kind(split.format).is_table:
-        return read_text_streams(split, needed=wanted.names)
+        return read_text_streams(split, needed=() if wanted.checks_others else wanted.names)
     return read_text_streams(split, split_reader.PIECE_BYTES * (SCAN_FACTOR if wanted.scans else 1))
 
 

@@ -174,10 +174,12 @@ BAD_COLUMNS = {
 def test_a_value_that_python_cannot_represent_is_bad_in_any_column(read, tmp_path, kind):
     other = BAD_COLUMNS[kind]
     pq.write_table(pa.table({"id": range(len(other)), "other": other}), tmp_path / "a.parquet")
-    ids = read(Parquet(tmp_path / "a.parquet")).select("id")
+    table = read(Parquet(tmp_path / "a.parquet"))
+    ids = table.select("id")
     assert notes(ids) == ["1 of 2 columns: id"]
-    with pytest.raises(InputUnreadableError, match=r"row 1 of .* column 'other'"):
-        ids.collect()
+    for pipeline in (ids, table.aggregate("id", n=reducers.count)):
+        with pytest.raises(InputUnreadableError, match=r"row 1 of .* column 'other'"):
+            pipeline.collect()
 
 
 @pytest.mark.parametrize(

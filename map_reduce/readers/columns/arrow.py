@@ -16,6 +16,7 @@ from pyarrow import types
 from map_reduce.readers.columns import cells
 from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
+from map_reduce.readers.tables.unread_columns import drop_checked
 from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.native import compiled
 
@@ -30,7 +31,10 @@ def scan_table(
     """Yield the rows of a table, of which the first has this number. Raises as its reader does."""
     for batch, bytes_in in read_record_batches(lines, pieces):
         has_all = {*wanted.names} <= {*batch.schema.names}
-        rows = batch.select(wanted.names) if has_all else batch
+        if has_all and wanted.checks_others:  # a doubtful column is left to the ordinary reader
+            others = {*batch.schema.names} - {*wanted.names}
+            has_all = others.isdisjoint(drop_checked(batch, others).schema.names)
+        rows = batch.select(wanted.names) if has_all and not wanted.checks_others else batch
         columns = _describe_columns(rows, wanted) if has_all and wanted.scans else None
         start, unusual_rows = 0, 1 if columns else ROWS_MAX
         while start < len(rows):

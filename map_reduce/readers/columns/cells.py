@@ -64,8 +64,8 @@ class WantedCells(NamedTuple):
 
     Attributes:
         function: says which they are.
-        scans: whether plain rows can come as :class:`ScannedRows`. The other columns of Parquet and
-            Arrow are left out in any case, so that this does not change which rows are bad.
+        scans: whether plain rows can come as :class:`ScannedRows`. This does not change which rows
+            are bad.
     """
 
     function: Fields | FigureFields
@@ -76,6 +76,11 @@ class WantedCells(NamedTuple):
         """The different names of the cells; () if one is given by its number."""
         fields = self.function.all
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
+
+    @property
+    def checks_others(self) -> bool:
+        """Whether a value in another column of Parquet or Arrow can make a row bad."""
+        return isinstance(self.function, FigureFields)
 
     @property
     def roles(self) -> tuple[int, int]:
