@@ -31,11 +31,9 @@ def scan_table(
     """Yield the rows of a table, of which the first has this number. Raises as its reader does."""
     for batch, bytes_in in read_record_batches(lines, pieces):
         has_all = {*wanted.names} <= {*batch.schema.names}
-        if has_all and wanted.checks_others:  # a doubtful column is left to the ordinary reader
-            others = {*batch.schema.names} - {*wanted.names}
-            has_all = others.isdisjoint(drop_checked(batch, others).schema.names)
-        rows = batch.select(wanted.names) if has_all and not wanted.checks_others else batch
-        columns = _describe_columns(rows, wanted) if has_all and wanted.scans else None
+        rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch
+        scans = has_all and wanted.scans and _are_others_valid(rows, wanted.names)
+        columns = _describe_columns(rows, wanted) if scans else None
         start, unusual_rows = 0, 1 if columns else ROWS_MAX
         while start < len(rows):
             if columns:
@@ -51,6 +49,11 @@ def scan_table(
                 yield range(number + start, number + end), dicts, bytes_in
             start, unusual_rows = end, min(4 * unusual_rows, ROWS_MAX)
         number += len(rows)
+
+
+def _are_others_valid(batch: Any, names: tuple[str, ...]) -> bool:
+    """Return whether no value outside of these columns can make its row bad."""
+    return drop_checked(batch, {*batch.schema.names} - {*names}).num_columns == len(names)
 
 
 def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:

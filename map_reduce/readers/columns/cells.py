@@ -64,8 +64,8 @@ class WantedCells(NamedTuple):
 
     Attributes:
         function: says which they are.
-        scans: whether plain rows can come as :class:`ScannedRows`. This does not change which rows
-            are bad.
+        scans: whether plain rows can come as :class:`ScannedRows`. This does not change which
+            rows are bad.
     """
 
     function: Fields | FigureFields
@@ -78,9 +78,10 @@ class WantedCells(NamedTuple):
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
 
     @property
-    def checks_others(self) -> bool:
-        """Whether a value in another column of Parquet or Arrow can make a row bad."""
-        return isinstance(self.function, FigureFields)
+    def sole_names(self) -> tuple[str, ...]:
+        """The names, if the other columns of Parquet and Arrow are left out without a check. For an
+        ``aggregate``, a value in any column can make a row bad, as for other steps."""
+        return () if isinstance(self.function, FigureFields) else self.names
 
     @property
     def roles(self) -> tuple[int, int]:
