@@ -53,7 +53,7 @@ def scan_table(
 
 def _are_others_valid(batch: Any, names: tuple[str, ...]) -> bool:
     """Return whether no value outside of these columns can make its row bad."""
-    return drop_checked(batch, {*batch.schema.names} - {*names}).num_columns == len(names)
+    return len(drop_checked(batch, {*batch.schema.names} - {*names}).columns) == len(names)
 
 
 def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:
