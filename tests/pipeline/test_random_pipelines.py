@@ -171,5 +171,11 @@ def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server,
 
 @pytest.mark.parametrize("name", STAGE_MUTANTS)
 def test_the_judge_catches_mutants(server, name):
+    def is_caught(seed):
+        try:
+            return simulate_seed(server, seed)[0].violation
+        except TypeError:  # a task has got the data of another stage, so the judge sees no end
+            return False
+
     with mutated(name):
-        assert any(simulate_seed(server, seed)[0].violation for seed in range(2, 60, 2))
+        assert any(map(is_caught, range(2, 60, 2)))
