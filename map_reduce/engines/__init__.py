@@ -79,7 +79,8 @@ class Engine(Protocol):
     The output of a pipeline's stages stays in an engine that also has the method
     ``replicate(kept) -> Replicated``. It sees to it that two workers have the kept bytes, and can
     wait for that. It is called again with its own reference when workers have come or gone, and
-    raises ``BlockMissingError`` if no worker has the bytes.
+    raises ``BlockMissingError`` if no worker has the bytes. If they are not safe, this process
+    takes a copy: with the method ``fetch(kept) -> bytes`` if there is one, or else with a call.
     """
 
     @property

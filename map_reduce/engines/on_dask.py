@@ -157,6 +157,11 @@ class DaskEngine:
         )
         return future
 
+    def fetch(self, kept: DaskKept) -> bytes:
+        """See ``Engine``."""
+        results: Results = kept.futures[0].result(COPY_S_MAX)
+        return results[1]
+
     def close(self) -> None:
         if self._owned:
             self._client.close()

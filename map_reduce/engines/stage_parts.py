@@ -37,6 +37,9 @@ from map_reduce.messages import (
 
 COPIES_AT_ONCE = 32
 
+FETCHES_AT_ONCE = 4
+"""Each has a whole part in the script's memory."""
+
 REPLICATIONS_MAX = 3
 """How often a copy is tried. The worker that should get it can die too."""
 
@@ -67,6 +70,7 @@ class PartCopier:
         self._engine: Any = engine
         self._scratch = scratch
         self._threads = ThreadPoolExecutor(COPIES_AT_ONCE, "map-reduce-engine-copy")
+        self._fetching = threading.Semaphore(FETCHES_AT_ONCE)
         self._closed: Future[None] = Future()
 
     def secure(self, part: StagePart) -> Future[None]:
@@ -104,17 +108,24 @@ class PartCopier:
 
     def _save(self, part: StagePart) -> None:
         """Fetch a part into a file, which is deleted with the part."""
-        whole = part.slice()
-        [reading] = self._engine.submit([EngineCall(_read, b"", (whole,))])
-        wait([reading, self._closed], return_when=FIRST_COMPLETED)
-        reading.cancel()  # if the pool is closed
-        data = reading.result().told
-        if not is_intact(data, part.checksums(whole)):
-            raise BlockMissingError("the engine has lost the output of a task")
         path = self._scratch / f"part-{uuid.uuid4().hex}"
         weakref.finalize(part, path.unlink, missing_ok=True)
-        path.write_bytes(data)
+        with self._fetching:
+            data = self._fetch(part)
+            if not is_intact(data, part.checksums(part.slice())):
+                raise BlockMissingError("the engine has lost the output of a task")
+            path.write_bytes(data)
         part.file = path
+
+    def _fetch(self, part: StagePart) -> bytes:
+        """A call is the second choice: it waits for a slot, and meanwhile the part has one copy."""
+        if hasattr(self._engine, "fetch"):
+            data: bytes = self._engine.fetch(part.kept)
+            return data
+        [reading] = self._engine.submit([EngineCall(_read, b"", (part.slice(),))])
+        wait([reading, self._closed], return_when=FIRST_COMPLETED)
+        reading.cancel()  # if the pool is closed
+        return reading.result().told
 
 
 def _drop_traceback(future: Future[None]) -> None:

@@ -234,7 +234,8 @@ def test_a_pipeline_with_both_kinds_of_joins_a_sort_and_files(engine, tmp_path):
     lines = itertools.chain.from_iterable(path.read_text().splitlines() for path in paths)
     assert [*map(json.loads, lines)] == expected
     assert handle.counters == {"rows": len(expected)}
-    assert sum(stage.is_broadcast for stage in handle._monitor.status().progress.stages) == 1
+    stages = handle._monitor.status().progress.stages
+    assert sum(stage.is_broadcast and stage.phase != "skipped" for stage in stages) == 1
 
 
 def test_random_pipelines(engine):

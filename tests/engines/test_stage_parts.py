@@ -178,8 +178,11 @@ def test_a_real_engine_loses_a_worker_with_parts(kind, tmp_path, monkeypatch):
     )
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         cluster.add_worker()
-        (tmp_path / "met").mkdir()
-        meet(server, tmp_path / "met", 2).result(WAIT_S)  # Spark grows only while tasks wait
+        if kind == "spark":  # it grows only while tasks wait
+            (tmp_path / "met").mkdir()
+            meet(server, tmp_path / "met", 2).result(WAIT_S)
+        else:
+            wait_until(lambda: server._session.capacity()[0] == 2)
         handle = start_paid(server, tmp_path)
         assert not saved
         cluster.kill_worker()
@@ -201,3 +204,18 @@ def test_dask_has_two_copies_until_no_stage_needs_them(tmp_path):
         assert first == second > 0
         assert_paid_once(handle, tmp_path)
         wait_until(lambda: not cluster.scheduler.tasks)
+
+
+@pytest.mark.engines
+def test_the_script_takes_its_copy_while_the_last_worker_of_dask_is_busy(tmp_path, monkeypatch):
+    saved = []
+    monkeypatch.setattr(
+        PartCopier, "_save", lambda *how, save=PartCopier._save: saved.append(save(*how))
+    )
+    with dask_cluster(n_workers=2) as cluster, ServerInterface(cluster, quiet=True) as server:
+        handle = start_paid(server, tmp_path)
+        parts = sum("part" in key for key in [*cluster.scheduler.tasks]) // 2
+        [idle] = [each.name for each in cluster.scheduler.workers.values() if not each.processing]
+        cluster.sync(cluster.scale_down, [idle])
+        wait_until(lambda: len(saved) >= parts > 0)
+        assert_paid_once(handle, tmp_path)
