@@ -35,7 +35,13 @@ from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
 from map_reduce.engines.kept import KeptBytes, probe
 from map_reduce.engines.site_retries import Sites, SiteSearch
 from map_reduce.engines.size import EngineSize
-from map_reduce.engines.stage_parts import PartCopier, StagePart, part_lost, with_part_named
+from map_reduce.engines.stage_parts import (
+    PartCopier,
+    StagePart,
+    drop_traceback,
+    part_lost,
+    with_part_named,
+)
 from map_reduce.errors import BlockMissingError, ClusterError, Refused
 from map_reduce.messages import (
     AttemptId,
@@ -225,6 +231,7 @@ class EnginePool:
                 event()
             except Exception:  # noqa: BLE001  the thread must continue
                 _log.exception("an event of an engine could not be processed")
+            del event  # it would keep the bytes of its call in the engine until the next one
             if self._batch and time.monotonic() - since_s > BATCH_S_MAX:
                 self._send_batch()
 
@@ -430,6 +437,7 @@ class EnginePool:
         self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
     ) -> None:
         if task.stopped:
+            drop_traceback(future)
             return
         try:
             returned = future.result()

@@ -78,7 +78,7 @@ class PartCopier:
         BlockMissingError if it is lost already."""
         if part.probe is None or part.probe.running() or part.probe.done():
             part.probe = self._threads.submit(self._secure, weakref.ref(part))
-            part.probe.add_done_callback(_drop_traceback)
+            part.probe.add_done_callback(drop_traceback)
         return part.probe
 
     def close(self) -> None:
@@ -128,7 +128,7 @@ class PartCopier:
         return reading.result().told
 
 
-def _drop_traceback(future: Future[None]) -> None:
+def drop_traceback(future: Future[Any]) -> None:
     """The frames of an error would keep its part alive."""
     if not future.cancelled() and (error := future.exception()) is not None:
         error.__traceback__ = None

@@ -202,8 +202,9 @@ def test_running_and_busy_show_the_current_attempts(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     assert (pool.running(), pool.busy()) == ((), 0)
-    first = start(pool, order(held(gate, way_on), [1]))
-    second = start(pool, order(lambda index, item: [], [1], task=1))
+    function = held(gate, way_on)  # another function would be a new job, with an extra slot
+    first = start(pool, order(function, [1]))
+    second = start(pool, order(function, [], task=1))
     gate.wait()
     assert [running.attempt for running in pool.running()] == [AttemptId("job", "whole", 0, 0)]
     assert pool.busy() == 2
