@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from msgspec.structs import asdict
@@ -24,11 +25,17 @@ NAME_CHARACTERS_MAX = 40
 def find_user_line() -> str:
     """Return the file and line of the user's code that is calling this library."""
     frame = sys._getframe()
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+    while frame.f_back is not None and _is_library(frame):
         if frame.f_globals.get("__package__") == "map_reduce.cli":
             return "the command line"
         frame = frame.f_back
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+def _is_library(frame: FrameType) -> bool:
+    """The library's context managers are entered through ``contextlib``."""
+    is_own = frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
+    return is_own or frame.f_globals.get("__name__") == "contextlib"
 
 
 def name_call(method: str, *arguments: Any) -> str:
