@@ -157,7 +157,7 @@ def test_a_crash_names_its_step(read, letters, place, build):
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=0.2))
     text = error_of(lines.map(str).map(lambda _: threading.Event().wait()), TaskTimeoutError)
-    assert f"line 1 of {letters}, in step 2, map(lambda)" in text
+    assert f" of {letters}, in step 2, map(lambda)" in text  # another worker can get a later line
 
 
 @pytest.mark.parametrize(
