@@ -125,7 +125,8 @@ class PartCopier:
         [reading] = self._engine.submit([EngineCall(_read, b"", (part.slice(),))])
         wait([reading, self._closed], return_when=FIRST_COMPLETED)
         reading.cancel()  # if the pool is closed
-        return reading.result().told
+        data = reading.result().told
+        return data
 
 
 def drop_traceback(future: Future[Any]) -> None:
