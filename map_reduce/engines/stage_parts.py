@@ -22,7 +22,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.engines import Engine, EngineCall, Replicated
+from map_reduce.engines import Engine, EngineCall, Replicated, Returned
 from map_reduce.engines.kept import KeptBytes, is_intact
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
@@ -125,8 +125,8 @@ class PartCopier:
         [reading] = self._engine.submit([EngineCall(_read, b"", (part.slice(),))])
         wait([reading, self._closed], return_when=FIRST_COMPLETED)
         reading.cancel()  # if the pool is closed
-        data = reading.result().told
-        return data
+        returned: Returned = reading.result()
+        return returned.told
 
 
 def drop_traceback(future: Future[Any]) -> None:
