@@ -205,7 +205,10 @@ def find_cluster_record(session: Session, prefix: str) -> JobRecord:
     try:
         status = JobPoller(session, job_id, None).status(tally=True)
     except JobLostError:
-        raise _unknown_job_error(prefix) from None
+        past = find_past_job(source, job_id)  # it can have been released since the first look
+        if past is None:
+            raise _unknown_job_error(prefix) from None
+        return _to_record(past, replicas)
     now_s, progress = time.time(), status.progress
     ended_at_s = now_s if progress.phase in ENDED else 0.0
     # A job that waits for the nodes of its record has no master that knows its time.
