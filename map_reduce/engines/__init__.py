@@ -65,22 +65,14 @@ class Returned(NamedTuple):
     kept: Any
 
 
-class Replicated(NamedTuple):
-    """A reference to bytes that the engine never computes again. ``is_safe``: whether they survive
-    the loss of any one worker."""
-
-    kept: Any
-    is_safe: bool
-
-
 class Engine(Protocol):
     """Runs functions on many processors. Safe to use from many threads.
 
     The output of a pipeline's stages stays in an engine that also has the method
-    ``replicate(kept) -> Replicated``. It sees to it that two workers have the kept bytes, and can
-    wait for that. It is called again with its own reference when workers have come or gone, and
-    raises ``BlockMissingError`` if no worker has the bytes. If they are not safe, this process
-    takes a copy: with the method ``fetch(kept) -> bytes`` if there is one, or else with a call.
+    ``replicate(kept)``. It sees to it that two workers have the kept bytes, if there are two, and
+    can wait for that. It returns a reference to bytes that the engine never computes again. It is
+    called again with that reference when workers have come or gone, and can raise
+    ``BlockMissingError`` if no worker has the bytes.
     """
 
     @property

@@ -24,7 +24,7 @@ import distributed
 from distributed.comm.addressing import get_address_host
 from distributed.utils import sync
 
-from map_reduce.engines import EngineCall, EngineFunction, Replicated, Returned
+from map_reduce.engines import EngineCall, EngineFunction, Returned
 from map_reduce.errors import BlockMissingError, ClusterError, ConfigError, NoNodeError
 
 SCATTERED_BYTES_MIN = 1 << 20
@@ -127,7 +127,7 @@ class DaskEngine:
                 _log.info("no worker took an argument, so it goes to the scheduler: %s", error)
         return argument
 
-    def replicate(self, kept: DaskKept) -> Replicated:
+    def replicate(self, kept: DaskKept) -> DaskKept:
         """See ``Engine``. The second copy goes to another machine, if there is one."""
         holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
         copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
@@ -140,7 +140,7 @@ class DaskEngine:
             apart = [each for each in others if get_address_host(each) != get_address_host(holder)]
             other = random.choice(apart or others)
             copies[other] = self._copy(DaskKept((copies[holder],), kept.size_bytes), other)
-        return Replicated(DaskKept((*copies.values(),), kept.size_bytes, True), len(copies) > 1)
+        return DaskKept((*copies.values(),), kept.size_bytes, True)
 
     def _copy(self, kept: DaskKept, worker: str) -> Any:
         """Let a worker take a copy. Returns its future, without which Dask deletes it."""
@@ -156,11 +156,6 @@ class DaskEngine:
             callback_timeout=COPY_S_MAX,
         )
         return future
-
-    def fetch(self, kept: DaskKept) -> bytes:
-        """See ``Engine``."""
-        results: Results = kept.futures[0].result(COPY_S_MAX)
-        return results[1]
 
     def close(self) -> None:
         if self._owned:

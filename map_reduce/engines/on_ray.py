@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from map_reduce.engines import EngineCall, EngineFunction, Replicated, Returned
+from map_reduce.engines import EngineCall, EngineFunction, Returned
 from map_reduce.errors import BlockMissingError, NoNodeError
 
 COPY_S_MAX = 600.0
@@ -102,8 +102,8 @@ class RayEngine:
                 pieces[number][place] = piece
         return pieces
 
-    def replicate(self, kept: RayKept) -> Replicated:
-        """See ``Engine``. A cluster of one node ends with that node, so it needs no second copy."""
+    def replicate(self, kept: RayKept) -> RayKept:
+        """See ``Engine``."""
         cpus = _list_nodes()
         copies = tuple(copy for copy in kept if copy.node in cpus)
         if not copies:
@@ -115,7 +115,7 @@ class RayEngine:
             done, reference = task.remote(copies[0].reference)
             ray.get(done, timeout=COPY_S_MAX)
             copies += (RayCopy(node, reference),)
-        return Replicated(copies, is_safe=True)
+        return copies
 
     def close(self) -> None:
         if self._owned:

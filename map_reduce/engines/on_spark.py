@@ -30,7 +30,7 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
-from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Replicated, Returned
+from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 
 PER_SLOT = 8
@@ -141,13 +141,9 @@ class SparkEngine:
         threading.Thread(target=batch.run, name=batch.name, daemon=True).start()
         return futures
 
-    def replicate(self, kept: SparkKept) -> Replicated:
-        """See ``Engine``. Spark has made the copy if the call's batch had two executors, and it
-        still has the copy if none of them is gone. An executor in the driver's process cannot be
-        lost alone, so it needs no second one."""
-        before = kept.cached.workers  # with the driver
-        is_safe = self.context._jsc.sc().isLocal() or (len(before) > 2 and before <= self.workers)
-        return Replicated(kept, is_safe)
+    def replicate(self, kept: SparkKept) -> SparkKept:
+        """See ``Engine``. Spark has made the copy with the call, and cannot be asked for more."""
+        return kept
 
     def forget(self, rows: Any) -> None:
         """Drop rows that are no longer needed."""
@@ -165,7 +161,6 @@ class CachedRows:
 
     def __init__(self, engine: SparkEngine, rows: Any) -> None:
         self.rows = rows
-        self.workers = engine.workers  # before the calls run
         weakref.finalize(self, engine.forget, rows).atexit = False
 
 

@@ -98,7 +98,7 @@ class EnginePool:
         self.slots = self.size.at_once
         self._engine = engine
         self._sites = Sites(engine)
-        self._copier = PartCopier(engine, scratch)
+        self._copier = PartCopier(engine)
         self._hash_seed = hash_seed
         self._scratch = scratch
         self._numbers = itertools.count()
@@ -291,9 +291,7 @@ class EnginePool:
         files, gaps, checksums = [*local.side_inputs, local.split], [], []
         for gap in local.gaps:
             part = self._kept[gap.name]
-            assert isinstance(part, StagePart)
-            whole, file = part.slice(), part.file
-            slices.append(whole if file is None else self._uploaded_slice(f"{gap.name}/sent", file))
+            slices.append(whole := part.slice())
             gaps.append(host.HostedGap(files.index(gap.path), gap.offset, part.checksums(whole)))
         passed: tuple[bytes, ...] = ()
         if local.functions is not None:
@@ -382,7 +380,10 @@ class EnginePool:
         resends = self._resends.setdefault(names.of_job(task.order.attempt.job_id), Counter())
         resends[task.number] += 1
         if resends[task.number] > RESENDS_MAX:
-            self._failed(task, error)
+            if task.local.gaps:  # not every engine can say that a part is lost
+                self._report(task, part_lost(task.order), None)
+            else:
+                self._failed(task, error)
             return
         _log.info("%s is sent to the engine again: %r", task.order.shown_attempt, error)
         read = {id(piece.kept) for piece in slices}

@@ -34,6 +34,8 @@ class StageTask(NamedTuple):
         note_step: in an attempt that traces crashes, it is called before each call of a step.
         note_life: starts the time limit of the current record or key again.
         meter: measures its steps.
+        side_ends: the names of the ends of the stages that have made its side inputs. They change
+            if these stages run again.
     """
 
     stage: int
@@ -46,6 +48,7 @@ class StageTask(NamedTuple):
     note_step: Callable[[StepLabel], None] | None = None
     note_life: Callable[[], None] = return_none
     meter: StepMeter | None = None
+    side_ends: tuple[str, ...] = ()
 
 
 class StepTracer:
@@ -110,6 +113,7 @@ def select_functions(
         samples={side.stage: path for side, path in sides if side.is_sample},
         locate=tracker.tell_place,
         note_life=lambda: setattr(tracker, "is_alive", True),
+        side_ends=tuple(side.end.name for side in order.side_inputs),
     )
     tracker.steps = functions.map.make_meter(task)
     task = task._replace(meter=tracker.steps)

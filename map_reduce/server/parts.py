@@ -440,6 +440,7 @@ def _build_masters(
         ended=done.job_ended,
         has_free_slot=lambda: local.pool.busy() < local.pool.slots,
         store_stage=partial(store_stage, cache.store, ring.blocks, local.scratch.path),
+        has_engine=local.remote_workers is not None,
     )
     masters = MasterRegistry(context, local.store, result_ttl_s=base.config.result_ttl_s)
     base.closers.callback(masters.close)

@@ -38,12 +38,13 @@ def meet(server, folder, count):
 
 class Changing(NamedTuple):
     """``kill_worker`` kills the first that was added. ``count_kept`` counts the results that
-    the engine keeps."""
+    the engine keeps. ``replace_workers`` kills all workers at once, and lets others start."""
 
     target: Any
     add_worker: Callable[[], Any]
     kill_worker: Callable[[], Any]
     count_kept: Callable[[], int]
+    replace_workers: Callable[[], Any]
 
 
 def dask_cluster(**how):
@@ -61,6 +62,9 @@ def changing_dask():
             lambda: cluster.scale(len(cluster.worker_spec) + 1),
             lambda: psutil.Process(cluster.workers[0].pid).kill(),
             lambda: len(cluster.scheduler.tasks),
+            lambda: [
+                psutil.Process(each.pid).kill() for each in cluster.workers.values() if each.pid
+            ],
         )
 
 
@@ -78,13 +82,22 @@ def changing_ray():
     def add_node():
         nodes.append(cluster.add_node(num_cpus=1, wait=False, **small))
 
+    def replace_nodes():
+        for node in [*cluster.worker_nodes]:
+            cluster.remove_node(node, False)
+        add_node()
+
     def count_references():
         return len(ray._private.worker.global_worker.core_worker.get_all_reference_counts())
 
     try:
         ray.init(cluster.address, log_to_driver=False)
         yield Changing(
-            ray, add_node, lambda: cluster.remove_node(nodes[0], False), count_references
+            ray,
+            add_node,
+            lambda: cluster.remove_node(nodes[0], False),
+            count_references,
+            replace_nodes,
         )
     finally:
         ray.shutdown()
@@ -124,14 +137,19 @@ def changing_spark():
     settings = {f"spark.dynamicAllocation.{name}": value for name, value in allocation.items()}
     with spark_session("local-cluster[2,1,512]", settings) as session:
 
-        def kill_executor():
+        def kill_executors(count=None):
             driver = psutil.Process(session.sparkContext._gateway.proc.pid)
             executors = [child for child in driver.children() if child.name() == "java"]
-            min(executors, key=psutil.Process.create_time).kill()
+            for executor in sorted(executors, key=psutil.Process.create_time)[:count]:
+                executor.kill()
 
         java = session.sparkContext._jsc
         yield Changing(
-            session, lambda: None, kill_executor, lambda: java.getPersistentRDDs().size()
+            session,
+            lambda: None,
+            lambda: kill_executors(1),
+            lambda: java.getPersistentRDDs().size(),
+            kill_executors,
         )
 
 

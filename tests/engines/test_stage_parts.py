@@ -1,4 +1,4 @@
-"""The output of stages stays in an engine, and survives the loss of a worker."""
+"""The output of stages stays in an engine, and survives the loss of workers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ import pytest
 from changing_engines import CHANGING, WAIT_S, dask_cluster, meet, wait_until
 from engines_here import Threads
 
-from map_reduce import ServerInterface
-from map_reduce.engines import Replicated, Returned, opening, size
-from map_reduce.engines.stage_parts import PartCopier
+from map_reduce import ServerInterface, counter
+from map_reduce.engines import Returned, opening, size
 from map_reduce.errors import BlockMissingError
 from map_reduce.util.scratch import remove_abandoned
 
@@ -63,7 +62,7 @@ class Copying(Threads):
             raise BlockMissingError("no worker has it")
         kept.holders = workers
         self.kept.add(kept)
-        return Replicated(kept, len(workers) > 1)
+        return kept
 
 
 @pytest.fixture(scope="module")
@@ -88,41 +87,52 @@ def pad(number):
     return number, os.urandom(1 if 100 <= number < 300 else 2 * ITEM_BYTES)
 
 
-def start_paid(server, folder):
-    """Start a pipeline that stops between its paid calls and the stage that reads their answers,
-    until the file "go" exists. The file "calls" gets a byte for each paid call."""
+def note_call(path):
+    with open(path, "ab") as file:
+        file.write(b".")
+
+
+def start_stopping(server, folder):
+    """Start a pipeline with paid calls, and a random step after them. It stops in a later stage
+    until the file "go" exists. The files "paid" and "drawn" get a byte for each call."""
 
     def pay(number):
-        with open(folder / "calls", "ab") as file:
-            file.write(b".")
+        note_call(folder / "paid")
         return number, os.urandom(ITEM_BYTES)
 
-    def wait_to_go(pair):
+    def draw(pair):
+        note_call(folder / "drawn")
+        counter("drawn").add(1)
+        return os.urandom(8), *pair
+
+    def wait_to_go(item):
         (folder / "waits").touch()
         while not (folder / "go").exists():
             threading.Event().wait(0.02)
-        return pair
+        return item
 
-    paid = server.read(range(ITEMS)).map(pay, concurrency=2)
-    last = server.read([(ITEMS, b"")]).map(wait_to_go, concurrency=1)
-    handle = paid.concat(last).sort().map(lambda pair: pair[0]).start()
+    # Parts of two runs would have different ranges of the random keys, and so repeat numbers.
+    drawn = server.read(range(ITEMS)).map(pay, concurrency=2).sort()
+    shuffled = drawn.map(draw).sort().map(wait_to_go).sort(lambda item: item[1])
+    handle = shuffled.map(lambda item: item[1]).start()
     wait_until((folder / "waits").exists)
-    assert (folder / "calls").stat().st_size == ITEMS
     return handle
 
 
-def assert_paid_once(handle, folder):
+def finish(handle, folder):
+    """Check the answer, and return how often the random step has run for each item."""
     (folder / "go").touch()
-    assert handle.result(WAIT_S) == [*range(ITEMS + 1)]
-    assert (folder / "calls").stat().st_size == ITEMS
+    assert handle.result(WAIT_S) == [*range(ITEMS)]
+    assert handle.counters == {"drawn": ITEMS}
+    assert (folder / "paid").stat().st_size == ITEMS
+    return (folder / "drawn").stat().st_size / ITEMS
 
 
-def test_sorts_broadcasts_and_calls_read_parts_in_the_engine(copying):
+def test_sorts_and_broadcasts_read_parts_in_the_engine(copying):
     engine, server = copying
     padded = server.read(range(ITEMS)).map(pad)
     joined = (
         padded.sort(lambda pair: -pair[0])
-        .map(lambda pair: pair, concurrency=2)
         .join(server.read(range(ITEMS)).map(pad), on=lambda pair: pair[0])
         .map(lambda sides: (sides[0][0], len(sides[1][1])))
     )
@@ -130,6 +140,32 @@ def test_sorts_broadcasts_and_calls_read_parts_in_the_engine(copying):
     assert handle.result(WAIT_S) == [(n, len(pad(n)[1])) for n in reversed(range(ITEMS))]
     assert any(stage.is_broadcast for stage in handle._monitor.status().progress.stages)
     assert engine.passed_bytes < 0.1 * ITEMS * ITEM_BYTES
+
+
+def test_no_task_uses_a_broadcast_from_before_a_restart(copying, monkeypatch, tmp_path):
+    engine, server = copying
+    run = engine.run
+
+    def draw(key):
+        with open(tmp_path / "drawn", "ab") as file:
+            file.write(value := os.urandom(8))
+        return key, value
+
+    def take_drawn(sides):
+        (tmp_path / "joined").touch()
+        return sides[1][1]
+
+    def lose_during_the_join(call):
+        returned = run(call)
+        if (tmp_path / "joined").exists() and "a" in engine.workers:
+            engine.workers = {"c", "d"}
+            raise ConnectionError("the workers are gone")
+        return returned
+
+    monkeypatch.setattr(engine, "run", lose_during_the_join)
+    large = server.read(range(ITEMS)).map(pad).sort().map(lambda pair: (0, pair[1]))
+    joined = large.join(server.read([0]).map(draw), on=lambda pair: pair[0]).map(take_drawn)
+    assert joined.collect() == [(tmp_path / "drawn").read_bytes()[8:]] * ITEMS
 
 
 def test_a_failed_job_releases_its_parts(copying):
@@ -141,41 +177,51 @@ def test_a_failed_job_releases_its_parts(copying):
 
 def test_copies_are_made_again_when_a_worker_is_replaced(copying, tmp_path):
     engine, server = copying
-    handle = start_paid(server, tmp_path)
+    handle = start_stopping(server, tmp_path)
     for workers in ({"b", "c"}, {"c", "d"}):
         engine.workers = workers
         wait_until(lambda now=workers: all(kept.holders == now for kept in engine.kept))
-    assert_paid_once(handle, tmp_path)
+    assert finish(handle, tmp_path) == 1
 
 
-def test_without_a_second_worker_the_script_has_the_copy(copying, tmp_path):
+def test_a_single_worker_keeps_the_parts_too(copying):
     engine, server = copying
     engine.workers = {"a"}
-    handle = start_paid(server, tmp_path)
-    engine.workers = {"b"}
-    assert_paid_once(handle, tmp_path)
+    assert server.read(range(ITEMS)).map(pad).sort().map(len).collect() == [2] * ITEMS
+    assert engine.passed_bytes < 0.1 * ITEMS * ITEM_BYTES
 
 
-def test_the_loss_of_both_copies_ends_the_job(copying, tmp_path):
+def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(copying, tmp_path, caplog):
     engine, server = copying
-    handle = start_paid(server, tmp_path)
+    handle = start_stopping(server, tmp_path)
     engine.workers = {"c", "d"}
-    (tmp_path / "go").touch()
-    with pytest.raises(BlockMissingError, match=r"lost all workers that had a copy.*persist"):
-        handle.result(WAIT_S)
+    assert finish(handle, tmp_path) == 2
+    assert caplog.text.count("starts again at stage 3") == 1
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp_path, is_told):
+    engine, server = copying
+
+    def lose(kept):
+        if is_told and kept.holders is not None:
+            raise BlockMissingError("no worker has it")
+        kept.holders = set()
+        return kept
+
+    monkeypatch.setattr(engine, "replicate", lose)
+    items = server.read(range(ITEMS)).map(pad).sort().map(lambda pair: pair[0])
+    files = items.save(tmp_path / "out", "jsonl")
+    assert [int(line) for file in files for line in file.read_text().split()] == [*range(ITEMS)]
 
 
 @pytest.mark.engines
 @pytest.mark.real_time("the engine has to notice that its worker was killed")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_a_real_engine_loses_a_worker_with_parts(kind, tmp_path, monkeypatch):
-    saved = []
+def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
     monkeypatch.setattr(opening._log, "warning", lambda *message: cluster.add_worker())
-    monkeypatch.setattr(
-        PartCopier, "_save", lambda *how, save=PartCopier._save: saved.append(save(*how))
-    )
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         cluster.add_worker()
         if kind == "spark":  # it grows only while tasks wait
@@ -183,10 +229,13 @@ def test_a_real_engine_loses_a_worker_with_parts(kind, tmp_path, monkeypatch):
             meet(server, tmp_path / "met", 2).result(WAIT_S)
         else:
             wait_until(lambda: server._session.capacity()[0] == 2)
-        handle = start_paid(server, tmp_path)
-        assert not saved
+        handle = start_stopping(server, tmp_path)
         cluster.kill_worker()
-        assert_paid_once(handle, tmp_path)
+        assert finish(handle, tmp_path) == 1
+        (again := tmp_path / "again").mkdir()
+        handle = start_stopping(server, again)
+        cluster.replace_workers()
+        assert finish(handle, again) == 2
         gc.enable()  # the errors of the engine can refer to its data in cycles
         wait_until(lambda: gc.collect() >= 0 and not cluster.count_kept())
 
@@ -199,23 +248,19 @@ def test_dask_has_two_copies_until_no_stage_needs_them(tmp_path):
             workers = [*cluster.scheduler.workers.values()]
             return [sum("part" in task.key for task in [*each.has_what]) for each in workers]
 
-        handle = start_paid(server, tmp_path)
+        handle = start_stopping(server, tmp_path)
         first, second = count_copies()
         assert first == second > 0
-        assert_paid_once(handle, tmp_path)
+        assert finish(handle, tmp_path) == 1
         wait_until(lambda: not cluster.scheduler.tasks)
 
 
 @pytest.mark.engines
-def test_the_script_takes_its_copy_while_the_last_worker_of_dask_is_busy(tmp_path, monkeypatch):
-    saved = []
-    monkeypatch.setattr(
-        PartCopier, "_save", lambda *how, save=PartCopier._save: saved.append(save(*how))
-    )
-    with dask_cluster(n_workers=2) as cluster, ServerInterface(cluster, quiet=True) as server:
-        handle = start_paid(server, tmp_path)
-        parts = sum("part" in key for key in [*cluster.scheduler.tasks]) // 2
-        [idle] = [each.name for each in cluster.scheduler.workers.values() if not each.processing]
-        cluster.sync(cluster.scale_down, [idle])
-        wait_until(lambda: len(saved) >= parts > 0)
-        assert_paid_once(handle, tmp_path)
+@pytest.mark.parametrize("workers", [1, 2])
+def test_dask_is_scaled_to_no_workers_and_back(tmp_path, workers):
+    with dask_cluster(n_workers=workers) as cluster, ServerInterface(cluster, quiet=True) as server:
+        handle = start_stopping(server, tmp_path)
+        cluster.scale(0)
+        wait_until(lambda: not cluster.scheduler.workers and not cluster.workers)
+        cluster.scale(workers)
+        assert finish(handle, tmp_path) == 2

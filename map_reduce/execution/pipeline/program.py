@@ -51,8 +51,8 @@ class PipelineProgram(StagedFunctions):
         return StepMeter(self._step_map, stage, feed)
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
-        if self._stage is None or self._stage.number != task.stage:
-            self._stage = _StageProgram(task.stage, self.plan)
+        if self._stage is None or self._stage.key != (task.stage, task.side_ends):
+            self._stage = _StageProgram(task, self.plan)
         return self._stage.for_task(task)
 
     def __call__(self, step: int, arguments: Any) -> Any:
@@ -113,10 +113,10 @@ class _FusedMap(PerTask):
 class _StageProgram:
     """The functions of one stage. It reads each side input once for all tasks of its process."""
 
-    def __init__(self, number: int, pipeline: plan.PipelinePlan) -> None:
-        self.number = number
+    def __init__(self, task: StageTask, pipeline: plan.PipelinePlan) -> None:
+        self.key = task.stage, task.side_ends
         self._stages = pipeline.stages
-        self._stage = stage = pipeline.stages[number - 1]
+        self._stage = stage = pipeline.stages[task.stage - 1]
         self._side_values: dict[int | str, Any] = {}
         call = stage.call
         self._managed = None

@@ -166,8 +166,8 @@ class NodeInputFetcher:
     def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
         """Delete the side inputs that were fetched from these stages."""
         for stage in stages:
-            for is_sample in (False, True):
-                self._side_input_path(job_id, stage, is_sample).unlink(missing_ok=True)
+            for path in self._job_folder(job_id).glob(f"side-{stage}-*"):
+                path.unlink(missing_ok=True)
 
     def _make_folder(self, order: StartAttempt) -> Path:
         self._attempts_with_folder.add(order.attempt)
@@ -265,7 +265,7 @@ class NodeInputFetcher:
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""
-        path = self._side_input_path(order.attempt.job_id, side.stage, side.is_sample)
+        path = self._side_input_path(order.attempt.job_id, side)
         if path.exists():
             return path
         unfinished = self._join(self._list_pieces(side), self._make_folder(order) / "side")
@@ -275,8 +275,10 @@ class NodeInputFetcher:
         end = StageEnd.decode(self._blocks.get(side.end))
         return [part.ref or part.inline for part in (end.samples if side.is_sample else end.parts)]
 
-    def _side_input_path(self, job_id: str, stage: int, is_sample: bool) -> Path:
-        return self._job_folder(job_id) / f"{'sample' if is_sample else 'output'}-of-{stage}"
+    def _side_input_path(self, job_id: str, side: SideInput) -> Path:
+        """The name includes that of the stage's end, since a stage can run again."""
+        kind, end = "sample" if side.is_sample else "output", side.end.name.rpartition("/")[2]
+        return self._job_folder(job_id) / f"side-{side.stage}-{kind}-{end}"
 
     def _fetch_work(self, order: StartAttempt) -> LocalInput:
         functions = self._fetch_functions(order)

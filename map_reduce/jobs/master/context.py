@@ -86,6 +86,7 @@ class MasterContext(msgspec.Struct, frozen=True):
         ended: called with the last phase of each job whose master is here.
         has_free_slot: whether this node could begin a task now.
         store_stage: stores a stage of a pipeline in the cache. It can take long.
+        has_engine: whether the tasks run on an engine. The node is then alone.
     """
 
     me: LocalPeer
@@ -104,6 +105,7 @@ class MasterContext(msgspec.Struct, frozen=True):
     ended: Callable[[str], object] = lambda phase: None
     has_free_slot: Callable[[], bool] = lambda: False
     store_stage: Callable[[EndedStage], None] = lambda stage: None
+    has_engine: bool = False
 
     def run(self, crew: ThreadGroup, steps: Steps[None]) -> None:
         """Run these steps in threads of the group, or at once if the node is alone."""

@@ -122,6 +122,7 @@ class Journal:
         self.epoch = 0
         self.state = JobState()
         self.stage = 0  # whose ledger is read and written
+        self.restarts = 0  # of the job, as ``scheduling/stages.py`` describes them
         self._clock = clock
         self._birth = birth
         self._members = birth.members  # of the job's own record, at its last change
@@ -135,6 +136,12 @@ class Journal:
     @property
     def job_id(self) -> str:
         return self._birth.name
+
+    @property
+    def naming_epoch(self) -> int:
+        """The epoch in the names of attempts and of stages' ends, which a restart must not reuse.
+        No other master can have that epoch: only a node that is alone restarts jobs."""
+        return self.epoch + self.restarts
 
     @with_journal_lock
     def claim(self, seen_epoch: int) -> Steps[JobState]:
@@ -246,7 +253,7 @@ class Journal:
             uncreated.pop()
 
     def _write_stage_end(self, end: StageEnd) -> Steps[None]:
-        name = names.stage_end(self.job_id, self.epoch, self.stage)
+        name = names.stage_end(self.job_id, self.naming_epoch, self.stage)
         ref: BlockRef = yield StoreBlock(name, end.encode())
         self._uncreated = []
         stages = (*self.state.stages[: self.stage - 1], ref)

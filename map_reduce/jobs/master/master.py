@@ -330,7 +330,7 @@ class JobMaster:
         with self._lock:
             self.state.name, self.state.journal = spec.name, journal
             self.state.owner, self.state.title = spec.owner, spec.title
-            self.state.stages = stages = StageSequence(spec)
+            self.state.stages = stages = StageSequence(spec, is_on_engine=context.has_engine)
             self.state.submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
         self._ender = StageEnder(context, spec, stages, self._is_wanted)
@@ -384,7 +384,7 @@ class JobMaster:
         return context.scheduler(
             spec,
             limits=context.limits,
-            epoch=self.state.journal.epoch,
+            epoch=self.state.journal.naming_epoch,
             now_s=context.clock.now_s(),
             elapsed_s=elapsed_s,
             near=context.me.member if context.has_free_slot() else None,
@@ -423,11 +423,31 @@ class JobMaster:
         assert self._ender is not None
         with self._lock:
             stages.advance(end, journal.state.stages[-1])
-            spec, stage = stages.begin()
-            journal.begin_stage(stage.number)
-            self.state.scheduler = self._create_scheduler(spec, stage, 0.0)
+            self._replace_scheduler(stages, journal, 0.0)
             self._ender.stage_end = None
         self._start_stage(NodesKnown(self._context.nodes()))
+
+    def _restart(self, stages: StageSequence, ending: JobEnd) -> None:
+        """Go back to the job's checkpoint, instead of writing the current stage's failure."""
+        journal = self.state.journal
+        assert journal is not None
+        with self._lock:
+            elapsed_s = stages.elapsed_s + ending.progress.elapsed_s
+            stages.restart()
+            journal.restarts = stages.restarts
+            self._replace_scheduler(stages, journal, elapsed_s - stages.elapsed_s)
+        log.warning(
+            "job %s: the engine has lost data between stages with its workers. The job starts "
+            "again at stage %d, and keeps such data on this machine from now on",
+            *(self.job_id, stages.number),
+        )
+        self._start_stage(NodesKnown(self._context.nodes()))
+
+    def _replace_scheduler(self, stages: StageSequence, journal: Journal, elapsed_s: float) -> None:
+        """Create the scheduler of the current stage. The caller holds the lock."""
+        spec, stage = stages.begin()
+        journal.begin_stage(stage.number)
+        self.state.scheduler = self._create_scheduler(spec, stage, elapsed_s)
 
     def _fail(self, problem: str) -> Steps[None]:
         """End the job for a reason that the scheduler does not know."""
@@ -587,6 +607,11 @@ class JobMaster:
             if not self._may_be_superseded:
                 self._orders.allow(effect)
         elif isinstance(effect, Commit):
+            stages = self.state.stages
+            assert stages is not None
+            if effect.ending is not None and stages.needs_restart(effect.ending):
+                self._restart(stages, effect.ending)
+                return
             with self._lock:
                 self._pending_batch = ender.decide(effect, scheduler.ledger)
             self._schedule_write()

@@ -13,16 +13,23 @@ tasks, and continues them as it would in any job.
 
 A stage that comes from the cache has no splits, so it ends at once, with the stored output.
 
+An engine can lose the output of stages (``engines/stage_parts.py``). The job then *restarts*: it
+goes back to its *checkpoint*, and drops the ends of all stages after it. So no task reads outputs
+of two runs of a stage. The checkpoint is the end of the last stage with calls, which must not be
+repeated, or else the job's beginning. The script keeps the outputs that are read during or after
+such a stage. After a restart it keeps all outputs, so a job restarts only once.
+
 A job without a plan is a single stage with the number 0.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import accumulate, chain, compress
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, chain, compress, dropwhile
 
 from msgspec.structs import replace
 
+from map_reduce.errors import BlockMissingError
 from map_reduce.jobs.scheduling import cached_stages, stage_totals
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.partitioning import (
@@ -65,10 +72,16 @@ SAMPLES_MAX = 256
 
 
 class StageSequence:
-    """The stages of one job, and the ends of those that are done."""
+    """The stages of one job, and the ends of those that are done.
 
-    def __init__(self, spec: JobSpec) -> None:
+    Attributes:
+        restarts: how often the job has gone back to its checkpoint.
+    """
+
+    def __init__(self, spec: JobSpec, *, is_on_engine: bool = False) -> None:
+        self.restarts = 0
         self._spec = spec
+        self._is_on_engine = is_on_engine
         self._stages: tuple[Stage, ...] = () if spec.plan is None else spec.plan.stages
         self._ends: list[StageEnd] = []
         self._refs: list[BlockRef] = []
@@ -99,6 +112,36 @@ class StageSequence:
         """Go on to the next stage. ``ref`` is the block with the end of the current one."""
         self._ends.append(end)
         self._refs.append(ref)
+
+    def needs_restart(self, ending: JobEnd) -> bool:
+        """Whether the current stage has failed because the engine has lost some of its input."""
+        is_lost = ending.failure is not None and ending.failure.kind == BlockMissingError.__name__
+        return is_lost and self._can_restart and self._current.calls is None
+
+    def restart(self) -> None:
+        """Go back to the first stage after the checkpoint."""
+        checkpoint = self._checkpoint
+        del self._ends[checkpoint:], self._refs[checkpoint:]
+        self.restarts += 1
+
+    @property
+    def _can_restart(self) -> bool:
+        return self._is_on_engine and bool(self._stages) and not self.restarts
+
+    @property
+    def _checkpoint(self) -> int:
+        """The number of stages that a restart does not repeat."""
+        done = enumerate(self._stages[: len(self._ends)], 1)
+        return max((number for number, stage in done if stage.calls is not None), default=0)
+
+    @property
+    def _is_kept_in_script(self) -> bool:
+        """Whether the current stage runs on an engine that must not lose its output."""
+        if not self._can_restart:
+            return self._is_on_engine
+        rest = self._stages[len(self._ends) :]
+        from_calls = [*dropwhile(lambda stage: stage.calls is None, rest)]
+        return self._current.calls is not None or self.number in _list_read_stages(from_calls)
 
     def begin(self) -> tuple[JobSpec, StageTasks]:
         """Describe the current stage as a job."""
@@ -141,7 +184,7 @@ class StageSequence:
             earlier,
             calls=stage.calls,
             label=self._label,
-            is_intermediate=not self.is_last,
+            is_intermediate=not (self.is_last or self._is_kept_in_script),
             reduces_quickly=stage.reduces_quickly,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
@@ -313,14 +356,23 @@ class StageSequence:
         """
         if not self._ends:
             return None
-        needed: set[int] = set()
-        for stage in () if has_ended else self._stages[len(self._ends) :]:
-            needed.update(stage.samples)
-            for read in stage.inputs:
-                needed.update((read.stage, *read.broadcasts))
+        needed = set() if has_ended else _list_read_stages(self._stages[len(self._ends) :])
+        if self._can_restart and not has_ended:
+            checkpoint = self._checkpoint
+            needed |= {n for n in _list_read_stages(self._stages[checkpoint:]) if n <= checkpoint}
         done = tuple(range(1, self.number))
         outputs = tuple(number for number in done if number not in needed)
         return DeleteStageData(self._spec.job_id, done, outputs)
+
+
+def _list_read_stages(readers: Iterable[Stage]) -> set[int]:
+    """Return the numbers of the stages whose outputs or samples these stages can read."""
+    numbers: set[int] = set()
+    for stage in readers:
+        numbers.update(stage.samples)
+        for read in stage.inputs:
+            numbers.update((read.stage, *read.broadcasts))
+    return numbers
 
 
 def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:

@@ -52,7 +52,8 @@ class StageTasks(NamedTuple):
         earlier: the tally of all earlier stages.
         calls: the limits of its calls, if it has any.
         label: the number under which people see it; 0 if there is none.
-        is_intermediate: whether only later stages read its output.
+        is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
+            stages read such an output.
     """
 
     number: int = 0
