@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import os
 import random
+import shutil
 import signal
 import sys
 import tempfile
@@ -96,11 +97,13 @@ JOBS = {"sort": sort, "join": join}
 
 @contextmanager
 def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) -> Iterator[None]:
-    """Note the peak memory of workers, and kill a node when they have read so many bytes."""
+    """Note the peak memory of workers and the least free space, and kill a node when the
+    workers have read so many bytes."""
     nodes, has_ended, read = [*map(psutil.Process, pids)], threading.Event(), {}
 
     def watch() -> None:
         while not has_ended.wait(WATCH_INTERVAL_S):
+            notes["free"] = min(notes["free"], count_free_bytes())
             for worker in [child for node in nodes for child in node.children(recursive=True)]:
                 try:
                     notes["peak"] = max(notes["peak"], worker.memory_info().rss)
@@ -121,6 +124,10 @@ def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) ->
         watcher.join()
 
 
+def count_free_bytes() -> int:
+    return shutil.disk_usage(tempfile.gettempdir()).free
+
+
 def count_bytes(who: str) -> int:
     """Return what this process or thread has read and written."""
     lines = Path(f"/proc/{who}/io").read_text().splitlines()
@@ -130,7 +137,8 @@ def count_bytes(who: str) -> int:
 def measure_job(
     name: str, tables: LargeTables, flags: argparse.Namespace, env: Mapping[str, str]
 ) -> list[str]:
-    size_bytes, notes = flags.gigabytes * 1e9, {"peak": 0, "killed": 0}
+    size_bytes, free_bytes = flags.gigabytes * 1e9, count_free_bytes()
+    notes = {"peak": 0, "killed": 0, "free": free_bytes}
     kill_after_bytes = float("inf") if flags.no_kill else 1.8 * size_bytes  # during the shuffle
     with (
         local_ring.running_ring(env, flags.nodes, "--slots", "1"),
@@ -149,6 +157,7 @@ def measure_job(
         f"{own_bytes / size_bytes:.2%}",
         f"{report.shuffled_bytes / size_bytes:.2f}",
         f"{report.replicated_bytes / size_bytes:.2f}",
+        f"{(free_bytes - notes['free']) / size_bytes:.2f}",
         f"{report.cpu_s / size_bytes * 1e9:.1f} ms",
         f"{notes['peak'] >> 20} MiB",
         "yes" if notes["killed"] else "no",
@@ -170,7 +179,7 @@ def main() -> None:
         os.environ["MAP_REDUCE_CLUSTER_FILE"] = env["MAP_REDUCE_CLUSTER_FILE"]
         tables = write_tables(Path(folder), flags.gigabytes, flags.row_bytes)
         rows = [measure_job(name, tables, flags, env) for name in flags.jobs]
-    head = ("job", "seconds", "script", "shuffled", "copied", "processor", "worker", "node killed")
+    head = ("job", "seconds", "script", "shuffled", "copied", "disk", "processor", "worker", "killed")
     measure.print_table(head, rows)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Any
 
 _FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
 """A spreadsheet evaluates a cell that begins with one of these characters."""
@@ -13,16 +12,6 @@ _HARMLESS = r"[+-]|-[\d.,]+(?:[eE][+-]?\d+)?%?"
 
 SPREADSHEET_SEPARATORS = ";\t"
 """In some countries, spreadsheets take these characters for the ends of columns."""
-
-_NUL_STAND_IN = "\udfff\ud800"
-
-
-class _EchoFile:
-    """A file for the csv module that returns the text instead of writing it."""
-
-    @staticmethod
-    def write(text: str) -> str:
-        return text
 
 
 def looks_like_formula(text: str) -> bool:
@@ -40,22 +29,29 @@ def csv_row_formatter(
 ) -> Callable[[Sequence[str | None]], str]:
     """Return a function that writes cells as a row of CSV.
 
+    The rows are those of the csv module, which takes many times as long for a long cell.
+
     Args:
         also_quoted: a cell gets quotes for these characters, as for commas, quotes and line ends.
         quote_all: give all cells quotes.
     """
-    import csv  # late: few jobs write CSV
-
-    end = "\r\n" + also_quoted  # the csv module quotes text with any of these characters
-    quoting: Any = csv.QUOTE_ALL if quote_all else csv.QUOTE_MINIMAL
-    write = csv.writer(_EchoFile(), lineterminator=end, quoting=quoting).writerow
+    signs = {*'"\r\n', *also_quoted} - {","}
+    needs_quotes = re.compile("" if quote_all else f"[,{re.escape(''.join(signs))}]").search
 
     def format_row(cells: Sequence[str | None]) -> str:
-        try:
-            row: str = write(cells)
-        except csv.Error:  # Python 3.10 refuses NUL
-            row = write([cell and cell.replace("\0", _NUL_STAND_IN) for cell in cells])
-            row = row.replace(_NUL_STAND_IN, "\0")
-        return row.removesuffix(end) + "\n"
+        texts = [cell or "" for cell in cells]
+        row = ",".join(texts)
+        if not row:
+            return '""\n' if cells else "\n"  # readers skip an empty line
+        if not quote_all and row.count(",") < len(cells):
+            for sign in signs:
+                if sign in row:
+                    break
+            else:
+                return row + "\n"
+        for at, text in enumerate(texts):
+            if needs_quotes(text):
+                texts[at] = '"' + text.replace('"', '""') + '"'
+        return ",".join(texts) + "\n"
 
     return format_row

@@ -1,0 +1,24 @@
+"""Rows of CSV are those of the csv module."""
+
+from __future__ import annotations
+
+import csv
+import io
+from itertools import product
+
+import pytest
+
+from map_reduce.writers.csv_cells import csv_row_formatter
+
+CELLS = (None, "", " ", "plain", "é\\", "a,b", '"', "a\r", "\nb", "a;b", "\t", "|", "\ufeffa")
+
+
+@pytest.mark.parametrize("also_quoted", ["", ";\t", ",;\t|\ufeff"])
+@pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+def test_cells_are_quoted_as_by_the_csv_module(also_quoted: str, quoting: int) -> None:
+    format_row = csv_row_formatter(also_quoted, quote_all=quoting == csv.QUOTE_ALL)
+    end = "\r\n" + also_quoted  # the module quotes a cell with any of these characters
+    for cells in (cells for count in range(4) for cells in product(CELLS, repeat=count)):
+        file = io.StringIO(newline="")
+        csv.writer(file, lineterminator=end, quoting=quoting).writerow(cells)
+        assert format_row(cells) == file.getvalue().removesuffix(end) + "\n"
