@@ -5,10 +5,11 @@
 
 The join is an outer join with a table of a fifth of the size, so both are shuffled. Each job has a
 ring of its own, with one worker on each node, and its answer is checked. The temporary folder
-needs room for about eight times the input.
+needs room for about six times the input, which is included.
 
 "script" is what this process reads and writes, and the next two columns are what the nodes shuffle
-and copy, all as ratios to the input. "processor" is the time of the tasks for each MB.
+and copy. "disk" is the most space that the job takes, beside its input. All these are ratios to
+the input. "processor" is the time of the tasks for each MB.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ import argparse
 import os
 import random
 import shutil
-import signal
 import sys
 import tempfile
 import threading
@@ -31,6 +31,7 @@ import psutil
 
 from lib import local_ring, measure
 from map_reduce import Csv, ServerInterface, reducers
+from map_reduce.util.fs import LOCK_NAME
 
 ORDERS_PER_CUSTOMER = 5
 COUNTRIES = 50
@@ -43,13 +44,14 @@ class LargeTables(NamedTuple):
     totals: dict[int, int]
 
 
-def write_tables(folder: Path, gigabytes: float, row_bytes: int) -> LargeTables:
+def write_tables(folder: Path, gigabytes: float, row_bytes: int, for_join: bool) -> LargeTables:
     chance, orders = random.Random(1), round(gigabytes * 1e9 / row_bytes)
     customers, totals = orders // ORDERS_PER_CUSTOMER, Counter[int]()
     notes = [chance.randbytes(max(1, row_bytes // 2 - 10)).hex() for _ in range(4096)]
-    with open(folder / "customers.csv", "w") as file:
-        file.write("customer,country,address\n")
-        file.writelines(f"{n},{n % COUNTRIES},{notes[n % 4096]}\n" for n in range(customers))
+    if for_join:
+        with open(folder / "customers.csv", "w") as file:
+            file.write("customer,country,address\n")
+            file.writelines(f"{n},{n % COUNTRIES},{notes[n % 4096]}\n" for n in range(customers))
     with open(folder / "orders.csv", "w") as file:
         file.write("order,customer,amount,note\n")
         for number in range(orders):
@@ -111,7 +113,7 @@ def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) ->
                 except (psutil.NoSuchProcess, psutil.AccessDenied):
                     continue  # it has just ended
             if not notes["killed"] and sum(read.values()) > kill_after_bytes:
-                os.kill(nodes.pop().pid, signal.SIGKILL)
+                kill_with_disk(nodes.pop())
                 notes["killed"] = 1
         notes["watcher bytes"] = count_bytes("thread-self")
 
@@ -122,6 +124,13 @@ def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) ->
     finally:
         has_ended.set()
         watcher.join()
+
+
+def kill_with_disk(node: psutil.Process) -> None:
+    """Kill a node and delete its data, as if its machine were lost."""
+    (lock,) = {file.path for file in node.open_files() if Path(file.path).name == LOCK_NAME}
+    node.kill()
+    shutil.rmtree(Path(lock).parent, ignore_errors=True)
 
 
 def count_free_bytes() -> int:
@@ -177,9 +186,19 @@ def main() -> None:
     )
     with measure.isolated_environment() as env, tempfile.TemporaryDirectory() as folder:
         os.environ["MAP_REDUCE_CLUSTER_FILE"] = env["MAP_REDUCE_CLUSTER_FILE"]
-        tables = write_tables(Path(folder), flags.gigabytes, flags.row_bytes)
+        tables = write_tables(Path(folder), flags.gigabytes, flags.row_bytes, "join" in flags.jobs)
         rows = [measure_job(name, tables, flags, env) for name in flags.jobs]
-    head = ("job", "seconds", "script", "shuffled", "copied", "disk", "processor", "worker", "killed")
+    head = (
+        "job",
+        "seconds",
+        "script",
+        "shuffled",
+        "copied",
+        "disk",
+        "processor",
+        "worker",
+        "killed",
+    )
     measure.print_table(head, rows)
 
 
