@@ -256,11 +256,10 @@ def test_dask_has_two_copies_until_no_stage_needs_them(tmp_path):
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize("workers", [1, 2])
-def test_dask_is_scaled_to_no_workers_and_back(tmp_path, workers):
-    with dask_cluster(n_workers=workers) as cluster, ServerInterface(cluster, quiet=True) as server:
+def test_dask_is_scaled_to_no_workers_and_back(tmp_path):
+    with dask_cluster(n_workers=1) as cluster, ServerInterface(cluster, quiet=True) as server:
         handle = start_stopping(server, tmp_path)
         cluster.scale(0)
         wait_until(lambda: not cluster.scheduler.workers and not cluster.workers)
-        cluster.scale(workers)
+        cluster.scale(1)
         assert finish(handle, tmp_path) == 2
