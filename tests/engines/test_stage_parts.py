@@ -93,8 +93,8 @@ def note_call(path):
 
 
 def start_stopping(server, folder):
-    """Start a pipeline with paid calls, and a random step after them. It stops in a later stage
-    until the file "go" exists. The files "paid" and "drawn" get a byte for each call."""
+    """Start a pipeline with paid calls, and a random step after them. Two later stages wait for
+    the files "go-1" and "go-2". The files "paid" and "drawn" get a byte for each call."""
 
     def pay(number):
         note_call(folder / "paid")
@@ -105,23 +105,24 @@ def start_stopping(server, folder):
         counter("drawn").add(1)
         return os.urandom(8), *pair
 
-    def wait_to_go(item):
-        (folder / "waits").touch()
-        while not (folder / "go").exists():
+    def wait_to_go(number, item):
+        (folder / f"waits-{number}").touch()
+        while not (folder / f"go-{number}").exists():
             threading.Event().wait(0.02)
         return item
 
     # Parts of two runs would have different ranges of the random keys, and so repeat numbers.
-    drawn = server.read(range(ITEMS)).map(pay, concurrency=2).sort()
-    shuffled = drawn.map(draw).sort().map(wait_to_go).sort(lambda item: item[1])
-    handle = shuffled.map(lambda item: item[1]).start()
-    wait_until((folder / "waits").exists)
+    shuffled = server.read(range(ITEMS)).map(pay, concurrency=2).map(draw).sort()
+    ordered = shuffled.map(lambda item: wait_to_go(1, item)).sort(lambda item: item[1])
+    handle = ordered.map(lambda item: wait_to_go(2, item[1])).start()
+    wait_until((folder / "waits-1").exists)
     return handle
 
 
 def finish(handle, folder):
     """Check the answer, and return how often the random step has run for each item."""
-    (folder / "go").touch()
+    (folder / "go-1").touch()
+    (folder / "go-2").touch()
     assert handle.result(WAIT_S) == [*range(ITEMS)]
     assert handle.counters == {"drawn": ITEMS}
     assert (folder / "paid").stat().st_size == ITEMS
@@ -219,7 +220,7 @@ def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp
 @pytest.mark.real_time("the engine has to notice that its worker was killed")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch):
+def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
     monkeypatch.setattr(opening._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
@@ -231,11 +232,12 @@ def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch
             wait_until(lambda: server._session.capacity()[0] == 2)
         handle = start_stopping(server, tmp_path)
         cluster.kill_worker()
-        assert finish(handle, tmp_path) == 1
-        (again := tmp_path / "again").mkdir()
-        handle = start_stopping(server, again)
+        (tmp_path / "go-1").touch()
+        wait_until((tmp_path / "waits-2").exists)
+        assert "starts again" not in caplog.text
         cluster.replace_workers()
-        assert finish(handle, again) == 2
+        finish(handle, tmp_path)
+        assert "starts again" in caplog.text
         gc.enable()  # the errors of the engine can refer to its data in cycles
         wait_until(lambda: gc.collect() >= 0 and not cluster.count_kept())
 
