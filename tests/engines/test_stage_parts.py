@@ -229,7 +229,9 @@ def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch
             (tmp_path / "met").mkdir()
             meet(server, tmp_path / "met", 2).result(WAIT_S)
         else:
-            wait_until(lambda: server._session.capacity()[0] == 2)
+            if kind == "ray":  # otherwise its head, which stays, would get the missing copies
+                cluster.add_worker()
+            wait_until(lambda: server._session.capacity()[0] == (3 if kind == "ray" else 2))
         handle = start_stopping(server, tmp_path)
         cluster.kill_worker()
         (tmp_path / "go-1").touch()
