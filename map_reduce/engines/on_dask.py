@@ -182,7 +182,8 @@ class DaskFuture(Future[Returned]):
             checksum = zlib.crc32(told) if self._call.is_replicated else None
             self.set_result(Returned(told, DaskKept((results,), size_bytes, checksum=checksum)))
         except BaseException as error:  # noqa: BLE001  raised by result()
-            self.set_exception(error)
+            # Dask keeps the error as long as its future, to which the frames refer.
+            self.set_exception(error.with_traceback(None))
         self._reply = None
 
     def cancel(self) -> bool:
