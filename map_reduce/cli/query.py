@@ -2,8 +2,8 @@
 
 The steps are always in this order: ``--where``, then ``--map`` or ``--key`` and ``--value``, then
 ``--reduce``, then ``--sort``. Values that can be missing, or have to become numbers, go through
-``aggregate``. Pairs that need neither, such as those of ``maps.fields``, go to ``reduce_by_key``.
-The steps after a function of the user are part of its keys in the cache, so they have to stay.
+``aggregate``. Pairs that need neither go to ``reduce_by_key``: it reads ``maps.fields`` by whole
+columns, and the steps before it are part of stored keys of the cache, so they have to stay.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import argparse
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from map_reduce import maps, reducers
@@ -78,6 +79,7 @@ class Query:
             if self._map.value is not None and not self._map.is_number:
                 self._check_rankings(self._map.value, notation)
         self._notation = notation
+        self._convert = self._choose_conversion()
         self._filters = [
             load_record_function(text, "where", notation) for text in options.where or ()
         ]
@@ -97,11 +99,8 @@ class Query:
     @property
     def has_results_of_job(self) -> bool:
         """Whether it would be a plain job without ``--where``. Its files are then a job's."""
-        return (
-            self._map is not None
-            and self._reduce is not None
-            and not (self._options.total or self._gives_items or self._has_groups)
-        )
+        has_functions = self._map is not None and self._reduce is not None
+        return has_functions and not (self._options.total or self._has_values_as_text)
 
     @property
     def needs_all_input(self) -> bool:
@@ -135,7 +134,7 @@ class Query:
     def number_fields(self) -> list[maps.Fields]:
         """The fields that become numbers, each as a function that gives them as values."""
         gives_value = self._map if self._gives_items else self._value
-        is_converted = self._has_numbers_as_values
+        is_converted = self._convert is not None
         columns: list[Any] = [
             column
             for function in self._record_functions
@@ -180,13 +179,12 @@ class Query:
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
         items = self._select(records) if self._map is None else self._apply_map(records, limits)
+        if self._options.total:
+            items = items.map(steps.without_key)
         if self._reduce is not None:
-            if self._options.total:
-                items = items.map(steps.without_key)
             items = self._apply_reducers(items)
         elif self._options.top is not None:
-            with_number = steps.WithNumber(self._notation.to_number_or_text, self._counter_name)
-            items = items.map(steps.counted_pair).flat_map(with_number)
+            items = self._read_values(items.map(steps.counted_pair))
         return self._sort(items) if self._options.sort else items
 
     def _sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
@@ -209,36 +207,20 @@ class Query:
         return isinstance(self._map, Inline) and len(self._map.parameters) < 2
 
     @property
-    def _has_numbers_as_values(self) -> bool:
-        ranks_values = self._reduce is None and self._options.top is not None
-        return ranks_values or self._choose_conversion() is not None
-
-    @property
-    def _has_groups(self) -> bool:
-        return isinstance(self._map, maps.MatchedGroups)
-
-    @property
     def _has_values_as_text(self) -> bool:
         if self._map is not None:
-            return self._gives_items or self._has_groups
+            return self._gives_items or isinstance(self._map, maps.MatchedGroups)
         if isinstance(self._value, maps.Fields):
             return not self._value.is_number
         return isinstance(self._value, Inline) or (self._key is None and self._value is None)
 
     @property
-    def _text_reducers(self) -> list[str]:
-        """The reducers whose results depend on how the values are written, such as ``first``."""
-        return [
-            name or self._options.reduce
-            for name, part in self._reducers.items()
-            if part not in (None, *_COUNTING) and not (_calculates(part) or _compares(part))
-        ]
-
-    @property
-    def _counter_name(self) -> str:
-        if self._options.value is None:
-            return steps.WITHOUT_VALUE
-        return f"{steps.WITHOUT_VALUE} in {shortened(repr(self._options.value), 60)}"
+    def _text_reducer(self) -> str:
+        """The first reducer whose result depends on how values are written, such as ``last``."""
+        for name, part in self._reducers.items():
+            if part not in (None, *_COUNTING) and not (_calculates(part) or _compares(part)):
+                return name or self._options.reduce
+        return ""
 
     @property
     def _map_has_values(self) -> bool:
@@ -265,25 +247,29 @@ class Query:
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
-        combine, convert = self.functions.get("combine"), self._choose_conversion()
+        combine, are_texts = self.functions.get("combine"), self._has_values_as_text
         counts = (self._map or self._value) and any(r in _COUNTING for r in self._reducers.values())
-        text_reducer = next(iter(self._text_reducers), "") if convert else ""
-        if self._has_values_as_text and convert and combine:  # aggregate takes no combiner
-            pairs = pairs.flat_map(steps.WithNumber(convert, self._counter_name, text_reducer))
-        if combine or not (self._has_values_as_text and (convert or counts)):
+        if combine or not (are_texts and (self._convert or counts)):  # aggregate takes no combiner
+            pairs = self._read_values(pairs) if are_texts and self._convert else pairs
             return pairs.reduce_by_key(self.functions["reduce"], combine)
         from map_reduce.reducers.figures import FigureWithNone  # late: plain jobs do not need it
 
-        keeps_missing = not convert and bool(self._text_reducers or self._is_total)
-        as_row = steps.PairAsRow(convert, self._counter_name, text_reducer, keeps_missing)
         figures: dict[str, Any] = {
             f"--reduce {name or self._options.reduce}": (
                 (2, part) if part in _COUNTING else FigureWithNone(1, part)
             )
             for name, part in self._reducers.items()
         }
-        rows = pairs.flat_map(as_row).aggregate(0, **figures)
-        return rows.map(steps.RowAsPair(tuple(self._reducers)))
+        keeps_missing = not self._convert and bool(self._text_reducer or self._is_total)
+        rows = self._read_values(pairs, for_aggregate=True, keeps_missing=keeps_missing)
+        return rows.aggregate(0, **figures).map(partial(steps.row_as_pair, tuple(self._reducers)))
+
+    def _read_values(self, pairs: Pipeline[Any], **options: bool) -> Pipeline[Any]:
+        """Convert the values, and count the missing ones."""
+        column = f" in {shortened(repr(self._options.value), 60)}" if self._value else ""
+        counter = steps.WITHOUT_VALUE + column
+        with_number = steps.WithNumber(self._convert, counter, self._text_reducer, **options)
+        return pairs.flat_map(with_number)
 
     def _check_rankings(self, field: int | str, notation: Notation) -> None:
         """Let reducers such as ``max`` warn if they rank the numbers in this field as text."""
@@ -295,8 +281,8 @@ class Query:
             if isinstance(part, reducers.Reducer) and _compares(part) and not _calculates(part)
         }
         if wrapped:
-            reduce = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
-            self._reduce = self.functions["reduce"] = reduce
+            several = {**self._reducers, **wrapped}
+            self.functions["reduce"] = wrapped.get("") or reducers.as_reducer(several)
 
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Apply ``--key`` and ``--value``."""
@@ -339,7 +325,7 @@ class Query:
         is_column = has_rows and "line" in first_words
         named_format = format_of_name(self._options.files[0])
         if "row" in first_words and (self._options.input_format or named_format) in _TABLES:
-            is_column |= self.needs_all_input if flag == "key" else self._has_numbers_as_values
+            is_column |= self.needs_all_input if flag == "key" else bool(self._convert)
         if not (is_column or first_words.isdisjoint(RECORD_NAMES)):
             with suppress(FunctionError):  # such as "line,station" or "row number"
                 return load_record_function(text, flag, self._notation)
@@ -353,18 +339,19 @@ class Query:
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
-        needs_text = self._text_reducers or reducers.count_distinct in self._reducers.values()
-        if self._has_numbers_as_values and not needs_text:
+        needs_text = self._text_reducer or reducers.count_distinct in self._reducers.values()
+        if self._convert and not needs_text:
             numbers = maps.fields(key, self._notation.separator, number=value)
             return numbers.with_decimal(self._notation.decimal or self._notation.recognised)
         return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:
-        """Return the function that makes a value a number, if a reducer needs that."""
+        """Return the function that makes a value a number, if a reducer or --top needs that."""
         parts = [*self._reducers.values()]
         if any(map(_calculates, parts)):
             return self._notation.to_number
-        is_ranked = self._options.top is not None and parts[0] in (reducers.first, reducers.last)
+        gives_a_value = parts[0] in (None, reducers.first, reducers.last)
+        is_ranked = self._options.top is not None and gives_a_value
         return self._notation.to_number_or_text if is_ranked or any(map(_compares, parts)) else None
 
     def _choose_layout(self) -> Layout:

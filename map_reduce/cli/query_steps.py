@@ -92,16 +92,14 @@ class HalfOfPairs:
 
 def counted_pair(item: Any) -> tuple[Any, Any]:
     """Return an item as a pair. A single value is a key."""
-    return _split_tuple(item) if isinstance(item, tuple) and len(item) > 1 else (item, 1)
+    if isinstance(item, tuple) and len(item) > 1:
+        return (item[0] if len(item) == 2 else item[:-1]), item[-1]
+    return item, 1
 
 
 def summed_pair(item: Any) -> tuple[Any, Any]:
     """Return an item as a pair. A single value belongs to the total."""
-    return _split_tuple(item) if isinstance(item, tuple) and len(item) > 1 else (NO_KEY, item)
-
-
-def _split_tuple(item: tuple[Any, ...]) -> tuple[Any, Any]:
-    return (item[0] if len(item) == 2 else item[:-1]), item[-1]
+    return counted_pair(item) if isinstance(item, tuple) and len(item) > 1 else (NO_KEY, item)
 
 
 def in_total(value: Any) -> tuple[Any, Any]:
@@ -165,29 +163,32 @@ class WithNumber:
     Attributes:
         counter_name: of the counter of missing values.
         text_reducer: a reducer that would get the unchanged values if it were alone.
+        for_aggregate: whether a third element has what counts get: the unchanged value, or None.
+        keeps_missing: whether only counts leave out a missing value.
     """
 
     convert: Callable[[Any], Any] | None
     counter_name: str = WITHOUT_VALUE  # stored pickles can lack all fields but the first
     text_reducer: str = ""
+    for_aggregate: bool = False
+    keeps_missing: bool = False
 
     def __call__(self, pair: Any) -> list[tuple[Any, ...]]:
         key, value = pair
-        return [] if (number := self._read(value)) is None else [(key, number)]
-
-    def _read(self, value: Any) -> Any:
         number = None if _is_missing(value) else value
         if self.convert and number is not None:
             number = self.convert(value)
             number = None if type(number) is str and _NOT_AVAILABLE.fullmatch(number) else number
         if number is None:
             counter(self.counter_name).add()
+            if self.keeps_missing:
+                return [(key, value, None)]
             if self.text_reducer:
                 self._warn(f"does not get the missing value {shown(value)}")
-            return None
+            return []
         if self.text_reducer and number is not value and ZERO_PADDED.match(value):
             self._warn(f"gets {shown(value)} as the number {number}")
-        return number
+        return [(key, number, value) if self.for_aggregate else (key, number)]
 
     def _warn(self, seen: str) -> None:
         warn(
@@ -197,30 +198,10 @@ class WithNumber:
         )
 
 
-@dataclass(frozen=True)
-class PairAsRow(WithNumber):
-    """Gives a row for ``aggregate``: the key, the value, and what counts get: its text, or None."""
-
-    keeps_missing: bool = False
-
-    def __call__(self, pair: Any) -> list[tuple[Any, ...]]:
-        key, value = pair
-        if (number := self._read(value)) is not None:
-            return [(key, number, value)]
-        return [(key, value, None)] if self.keeps_missing else []
-
-
-@dataclass(frozen=True)
-class RowAsPair:
-    """Gives a row of ``aggregate`` as the result of a job. A single reducer has the name ""."""
-
-    names: tuple[Any, ...]
-
-    def __call__(self, row: dict[str, Any]) -> tuple[Any, Any]:
-        key, *figures = row.values()
-        return key, figures[0] if self.names == ("",) else dict(
-            zip(self.names, figures, strict=True)
-        )
+def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
+    """Return a row of ``aggregate`` as the result of a job. A single reducer has the name ""."""
+    key, *figures = row.values()
+    return key, figures[0] if names == ("",) else dict(zip(names, figures, strict=True))
 
 
 class RankingOfTexts(Reducer):
