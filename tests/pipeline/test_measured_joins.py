@@ -41,3 +41,20 @@ def test_a_small_side_that_the_join_keeps_narrows_the_large_one(read, calls, how
     key = calls.noting("key", lambda item: item[0])
     check(read(lefts).join(read(rights), key, how), join_lists(lefts, rights, how))
     assert calls.count("key") == len(FEW) + len(MANY)
+
+
+@pytest.mark.parametrize("key", ["key", ["key", "twin"]])
+@pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
+def test_rows_are_narrowed_by_their_columns(read, how, key):
+    sides = (MANY, FEW) if how == "right" else (FEW, MANY)
+    lefts, rights = ([*side, (None, "none")] for side in sides)
+
+    def as_row(item):
+        return {"key": item[0], "twin": item[0], "item": item}
+
+    def as_items(result):
+        is_pair = isinstance(result, tuple)
+        return tuple(row and row["item"] for row in result) if is_pair else result["item"]
+
+    joined = read([*map(as_row, lefts)]).join(read([*map(as_row, rights)]), key, how)
+    check(joined.map(as_items), join_lists(lefts, rights, how))

@@ -77,10 +77,13 @@ class JoinPlanner:
         is_large = sizes[kept] > PACKED_SIDE_BYTES_MIN
         stages = {kept: self._store_side(kept, sides[kept], packs=is_large)}
         keyed = builder.add(sides[large], step, _key_for_join(step, large))
-        match = plan.ProbeStored(
-            "semi", large == 0, step.keys[large], stages[kept], keeps_keys=True
-        )
-        narrowed = builder.add(_if_broadcast(keyed, stages[kept]), step, match)
+        match = plan.ProbeBroadcast("semi", large == 0, step.keys[large], stages[kept])
+        if _has_columns_as_key(step, large):  # reading it twice is quicker than keying all rows
+            narrowed = builder.add(_if_broadcast(sides[large], stages[kept]), step, match)
+            narrowed = builder.add(narrowed, step, _key_for_join(step, large))
+        else:
+            match = plan.ProbeStored(**asdict(match), keeps_keys=True)
+            narrowed = builder.add(_if_broadcast(keyed, stages[kept]), step, match)
         both = merge(narrowed, _unless_broadcast(keyed, stages[kept]))
         stages[large] = self._store_keyed(large, both._replace(names=keyed.names), packs=False)
         shuffled = self._shuffle_sides(stages, stages[large])
@@ -133,6 +136,13 @@ def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
     from map_reduce.client.pipeline.known_columns import find_columns
 
     return tuple(None if side is None else find_columns(side) for side in step.blank_sides)
+
+
+def _has_columns_as_key(step: steps.JoinStep, side: int) -> bool:
+    """Whether the items of a side are rows, and no function of the user gives their key."""
+    from map_reduce.client.pipeline.known_columns import find_columns
+
+    return not callable(step.keys[side]) and bool(find_columns(step.inputs[side]))
 
 
 def _key_for_join(step: steps.JoinStep, side: int) -> plan.KeyForJoin:

@@ -246,7 +246,7 @@ def _probe(
                 if type(key) not in plain and not (
                     type(key) is tuple and plain.issuperset(map(type, key))
                 ):
-                    result = _SEVERAL
+                    result, results = _SEVERAL, join(item)
                 elif keeps is not None:
                     if (key in first) is not keeps:
                         continue
@@ -254,12 +254,12 @@ def _probe(
                 elif key not in first and not keeps_unmatched:
                     continue
                 elif key in later:
-                    result = _SEVERAL
+                    others = [first[key], *later[key]]
+                    sides = (repeat(item), others) if is_left else (others, repeat(item))
+                    result, results = _SEVERAL, [*zip(*sides, *map(repeat, extra), strict=False)]
                 else:
                     other = first.get(key)
                     result = ((item, other) if is_left else (other, item)) + extra
-                if result is _SEVERAL:
-                    results = join(item)
             except BaseException as error:
                 raise StepFailure(label, item, error) from error
             if result is _SEVERAL:

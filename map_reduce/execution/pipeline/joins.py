@@ -101,9 +101,11 @@ def make_pairs(operation: KeyForJoin) -> ItemExpander:
     """Return the function that makes the (key, item) pair under which an item is stored."""
     get_key, keeps_unmatched = join_key_function(operation.key), operation.keeps_unmatched
     needs_item = operation.is_left or operation.how not in ("semi", "anti")
+    name = operation.key if type(operation.key) is str else None
 
     def pairs(item: Any) -> list[Any]:
-        key = get_key(item)
+        if not (name and type(item) is dict and type(key := item.get(name)) in PLAIN):
+            key = get_key(item)
         return [(key, item if needs_item else None)] if key is not None or keeps_unmatched else []
 
     return pairs

@@ -28,7 +28,13 @@ class MergeRows(PlanFunction, frozen=True):
         return cls(tuple(dict.fromkeys(shared)))
 
     def __call__(self, pair: tuple[Any, ...]) -> dict[Any, Any]:
-        left, right = pair if len(pair) == 2 else self._fill(*pair)
+        if len(pair) == 2:
+            left, right = pair
+        else:
+            left, right, blanks = pair
+            are_dicts = type(left) is dict and type(right) is dict
+            if not are_dicts or len(left) < len(blanks[0]) or len(right) < len(blanks[1]):
+                left, right = self._fill(left, right, blanks)
         try:
             row = {**left, **right}
         except TypeError:
@@ -47,9 +53,6 @@ class MergeRows(PlanFunction, frozen=True):
 
     def _fill(self, left: Any, right: Any, blanks: tuple[Any, Any]) -> tuple[Any, Any]:
         """Give each side that can be missing all of its columns (``side_columns.py``)."""
-        are_dicts = type(left) is dict and type(right) is dict
-        if are_dicts and len(left) >= len(blanks[0]) and len(right) >= len(blanks[1]):
-            return left, right
         filled_left, filled_right = _fill_row(left, blanks[0]), _fill_row(right, blanks[1])
         if left is None and isinstance(right, Mapping):
             keys = _find_shared(tuple(filled_left), tuple(filled_right), self.shared)

@@ -89,8 +89,10 @@ def _tuple_function(sources: tuple[ValueSource, ...]) -> Callable[[Any], tuple[A
     if not getters:
         return lambda row: ()
     if len(getters) == 1:
-        [only] = getters
-        return lambda row: (only(row),)
+        [only], [name] = getters, sources
+        if not isinstance(name, str):
+            return lambda row: (only(row),)
+        return lambda row: (row[name] if type(row) is dict and name in row else only(row),)
 
     def get_each(row: Any) -> tuple[Any, ...]:
         return tuple([get(row) for get in getters])

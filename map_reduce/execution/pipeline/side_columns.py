@@ -23,6 +23,7 @@ from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import OutputPart
+from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
 from map_reduce.writers.columns import columns_of_names
 
@@ -39,6 +40,8 @@ class _NotedNames(NamedTuple):
 def _add_names(blank: BlankRow, items: list[Any]) -> None:
     if items and type(items[0]) is Placed:
         items = [*map(without_place, items)]
+    if kinds_of(items) == {dict} and blank.keys() >= set[Any]().union(*items):
+        return
     rows = (item for item in items if type(item) is dict or isinstance(item, Mapping))
     blank.update(dict.fromkeys(chain.from_iterable(rows)))
 
