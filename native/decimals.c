@@ -4,6 +4,16 @@
 
 static const char TAIL[2] = "\x85R";
 
+#define RECENT_BITS 10
+
+typedef struct {
+    uint64_t word; /* the bytes of its text, then zeros */
+    PyObject *value;
+} RecentDecimal;
+
+/* Short Decimals that were read. Quantities and rates repeat, and finding one is much faster than making it. */
+static RecentDecimal recent[1 << RECENT_BITS];
+
 /* The class, which is imported at its first use. NULL: an exception. */
 static PyObject *
 decimal_class(void)
@@ -54,9 +64,22 @@ PyObject *
 value_of_decimal(const char *item)
 {
     PyObject *class = decimal_class();
-    const char *length = item + DECIMAL_HEAD_BYTES;
-    PyObject *text = class == NULL ? NULL : PyUnicode_DecodeUTF8(length + 1, (unsigned char)*length, NULL);
+    const char *characters = item + DECIMAL_HEAD_BYTES + 1;
+    size_t length = (unsigned char)characters[-1];
+    uint64_t word = 0;
+    if (length <= sizeof word && memchr(characters, 'N', length) == NULL) { /* each NaN is an object of its own */
+        memcpy(&word, characters, length);
+    }
+    RecentDecimal *place = &recent[word * 0x9e3779b97f4a7c15u >> (64 - RECENT_BITS)];
+    if (word != 0 && place->word == word) {
+        return Py_NewRef(place->value);
+    }
+    PyObject *text = class == NULL ? NULL : PyUnicode_DecodeUTF8(characters, (Py_ssize_t)length, NULL);
     PyObject *value = text == NULL ? NULL : PyObject_CallOneArg(class, text);
     Py_XDECREF(text);
+    if (word != 0 && value != NULL) {
+        place->word = word;
+        Py_XSETREF(place->value, Py_NewRef(value));
+    }
     return value;
 }

@@ -14,7 +14,8 @@ import decimal
 from collections import deque
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
-from operator import pos
+from functools import partial, reduce
+from operator import add, pos
 from typing import Any, NamedTuple
 
 from map_reduce.reducers.batching import LazyValues
@@ -102,6 +103,13 @@ def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
         return None
     finally:
         flags[decimal.Rounded] = was_rounded
+
+
+def add_each(lists: list[list[Decimal]]) -> list[Decimal]:
+    """Return the sum of each list. Raises ``decimal.Rounded`` if the context rounds an addition."""
+    with decimal.localcontext() as context:
+        context.traps[decimal.Rounded] = True
+        return [*map(partial(reduce, add), lists)]
 
 
 def unpack_runs(values: tuple[Any, ...] | LazyValues, start: Any) -> LazyValues:

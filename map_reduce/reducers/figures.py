@@ -17,11 +17,16 @@ Pickles of jobs and of map outputs name the classes of this module.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from datetime import date, datetime
+from decimal import Decimal
 from functools import partial
-from itertools import groupby
+from itertools import accumulate, chain, groupby
+from operator import itemgetter
+from types import NoneType
 from typing import Any, NamedTuple
 
 from map_reduce.reducers.batching import in_batches
+from map_reduce.reducers.decimal_runs import add_each
 from map_reduce.reducers.ready_made import (
     COUNT,
     COUNT_DISTINCT,
@@ -41,10 +46,15 @@ ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
 CHECKED_VALUES_MAX = 1024
 """A worker looks for numerals in about this many values of a figure that ranks them."""
 
+ROWS_AT_ONCE_MAX = 1 << 18
+"""Groups with more rows in all are reduced one by one, so that a task shows its progress."""
+
 NO_ROW = None
 """A value that stands for no row. It makes a group exist."""
 
 _ROWS = frozenset((tuple,))
+
+_CELLS = frozenset((int, float, Decimal, str, bytes, bool, date, datetime, NoneType))
 
 
 class Figure(NamedTuple):
@@ -141,6 +151,31 @@ class FiguresReducer(Reducer):
                 raise TypeError(message) from error.__cause__
         return results
 
+    def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
+        """Return what a call for each key would, but figure by figure, which is much quicker for
+        small groups. None if that could run code of the user, or if the calls have more to say."""
+        has_keys = any(getattr(figure.reducer, "key", None) for figure in self.figures)
+        if self.calls_functions or has_keys or any(left > 0 for left in self._unchecked):
+            return None
+        if kinds_of(groups) != {list}:  # some are on disk
+            return None
+        ends = [*accumulate(map(len, groups))]
+        if ends[-1] > ROWS_AT_ONCE_MAX or kinds_of(rows := [*chain(*groups)]) != _ROWS:
+            return None
+        spans = [*map(slice, [0, *ends], ends)]
+        results: list[dict[str, Any]] = [{} for _ in keys]
+        for figure in self.figures:
+            if figure.position is None:
+                values: list[Any] | None = [*map(len, groups)]
+            else:
+                values = _compute(figure, keys, [*map(itemgetter(figure.position), rows)], spans)
+            if values is None:
+                return None
+            name = figure.name
+            for result, value in zip(results, values, strict=True):
+                result[name] = value
+        return results
+
     def _values_for(self, number: int, values: Any) -> list[Any]:
         """Return a new list with the values of one figure. It is on disk if these are."""
         if type(values) is not list:
@@ -201,6 +236,25 @@ class FiguresReducer(Reducer):
                 shared[content] = [combiner.combine(key, own)] if is_combined else own
             lists.append(shared[content])
         return _FiguresPart(lists)
+
+
+def _compute(
+    figure: Figure, keys: list[Any], cells: list[Any], spans: list[slice]
+) -> list[Any] | None:
+    """Return a figure for each key, of its span of the cells. None if it cannot use them."""
+    if not (kinds := kinds_of(cells)) <= _CELLS:
+        return None
+    lists = [*map(cells.__getitem__, spans)]
+    if figure.skips_none and NoneType in kinds:
+        lists = [[cell for cell in own if cell is not None] for own in lists]
+    compute, of_nothing = figure.reducer.__call__, figure.of_nothing
+    try:
+        if figure.reducer is SUM and kinds in ({int}, {Decimal}):
+            return [*map(sum, lists)] if int in kinds else add_each(lists)
+        pairs = zip(keys, lists, strict=True)
+        return [compute(key, own) if own else of_nothing for key, own in pairs]
+    except (TypeError, ValueError, ArithmeticError):
+        return None
 
 
 def _by_kind(values: list[Any]) -> list[tuple[type, list[Any]]]:

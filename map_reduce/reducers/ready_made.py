@@ -110,6 +110,10 @@ class Reducer:
         """
         raise NotImplementedError
 
+    def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
+        """The results for several keys, or None if each needs a call of its own."""
+        return None
+
     def combine(self, key: Any, values: Sequence[Any]) -> Any:
         """One value that replaces these. There must be at least one."""
         try:

@@ -38,3 +38,13 @@ def test_decimals_are_values_but_no_plain_keys():
 def test_items_and_results_keep_the_bytes_by_which_the_cache_knows_them():
     assert compiled.dump_lists(([1], [Decimal(1)])) is None
     assert compiled.Pairs().dumped([Decimal(1)]) is None
+
+
+def test_decimals_that_repeat_keep_their_digits_and_each_nan_is_its_own():
+    texts = ["NaN", "NaN", "1.0", "1.00", "1234.567", "1234.5678", *map(str, range(3000))] * 2
+    pairs = compiled.Pairs(False)
+    assert pairs.add([(1, Decimal(text)) for text in texts]) is None
+    pairs.group(False)
+    _, [values] = pairs.groups(0, 1, len(texts))
+    assert [*map(str, values)] == texts
+    assert values[0] is not values[1]

@@ -39,6 +39,7 @@ from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling.objects import is_pickled_as_list
+from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
@@ -199,7 +200,7 @@ class ReducePhase:
         self._tracker.enter(progress)
         calls = map(self._function, remaining, lists)
         try:
-            results = [] if self._writes_lines else list(calls)
+            results = [] if self._writes_lines else self._at_once(keys, lists) or list(calls)
             count = self._write_lines(keys, calls) if self._writes_lines else len(results)
         except UserCodeFailure:
             raise
@@ -212,6 +213,11 @@ class ReducePhase:
             self._note("", -1, "", "")
         if results and not self._flattens:
             self._keep(keys, lists, results)
+
+    def _at_once(self, keys: list[Any], lists: list[list[Any]]) -> list[Any] | None:
+        """Return the results of all keys, if the reducer has a quicker way than a call for each."""
+        function = self._function
+        return function.reduce_at_once(keys, lists) if isinstance(function, Reducer) else None
 
     def _write_lines(self, keys: list[Any], results: Iterator[Any]) -> int:
         assert isinstance(self.results, TextWriter)
