@@ -196,12 +196,22 @@ add_row(Cells *cells, const Cell *wanted)
         end = put_cell(cells, &wanted[field], &rows[field - cells->keys]);
     }
     size_t key_at = cells->word_count;
+    uint32_t *known_key = cells->keys == 1 && end == ROW_ADDED ? wanted->known_key : NULL;
+    if (known_key != NULL && *known_key) {
+        rows->key_at = *known_key - 1;
+        rows->key_words = (uint32_t)encoded_words(cells->words[rows->key_at]);
+        cells->row_count += (size_t)cells->width;
+        return ROW_ADDED;
+    }
     for (int key = 0; key < cells->keys && end == ROW_ADDED; key++) {
         int is_nan = wanted[key].kind == CELL_FLOAT && isnan(float_of(wanted[key].bits));
         end = is_nan ? ROW_NOT_PLAIN : encode(cells, &wanted[key]);
     }
     if (cells->keys == 0 && end == ROW_ADDED) {
         end = encode(cells, &(Cell){.kind = CELL_NULL});
+    }
+    if (known_key != NULL && end == ROW_ADDED) {
+        *known_key = (uint32_t)key_at + 1;
     }
     rows->key_at = (uint32_t)key_at;
     rows->key_words = (uint32_t)(cells->word_count - key_at);

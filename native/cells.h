@@ -45,6 +45,7 @@ typedef struct {
     const char *text;
     Py_ssize_t length;
     Unescape unescape; /* NULL: the text has no escapes */
+    uint32_t *known_key; /* NULL, or a place that equal cells share: 0, or 1 + the position of their key in the words */
 } Cell;
 
 /* A row has one of these for each of its values. */

@@ -15,6 +15,7 @@
 #include "numbering.h"
 
 #define HASHED_AT_A_TIME 32
+#define KEYS_REMEMBERED 8192 /* rows can share the words of a key; those at the first positions are looked up once */
 #define PARTIALS_MAX 3   /* floats that together are a sum of 127 bits */
 #define SPREAD_MAX 49    /* of exponents: 53 bits of a float and 24 of the number of rows leave that in 126 */
 #define EXPONENT_MAX 2000 /* as it is stored; the sums of larger floats can overflow */
@@ -39,6 +40,7 @@ typedef struct {
     int width;           /* how many values a row has */
     int chosen;          /* the one that is sorted */
     int skips_nulls;     /* whether sorting leaves them out */
+    int has_nulls;       /* whether any value in the log is one */
     Value *log;          /* row after row */
     size_t rows, room;
     Value *sorted;       /* NULL until it is needed */
@@ -86,13 +88,25 @@ is_idle(const ColumnGroups *groups)
     return !groups->is_busy;
 }
 
+/* ``known`` has 0, or 1 + the number of the key, for each position in the words. */
+static inline int64_t
+known_number(const uint32_t *known, const Row *row)
+{
+    return row->key_at < KEYS_REMEMBERED ? (int64_t)known[row->key_at] - 1 : -1;
+}
+
 /* -1: an exception. */
 static inline int
-log_row(ColumnGroups *groups, const Cells *cells, const Row *row, uint32_t hash)
+log_row(ColumnGroups *groups, const Cells *cells, const Row *row, uint32_t hash, uint32_t *known)
 {
-    int64_t key = number_of(&groups->keys, cells->words + row->key_at, row->key_words, hash);
+    int64_t key = known_number(known, row);
     if (key < 0) {
-        return -1;
+        if ((key = number_of(&groups->keys, cells->words + row->key_at, row->key_words, hash)) < 0) {
+            return -1;
+        }
+        if (row->key_at < KEYS_REMEMBERED) {
+            known[row->key_at] = (uint32_t)key + 1;
+        }
     }
     Value *logged = groups->log + groups->rows * (size_t)groups->width;
     for (const Row *end = row + groups->width; row < end; row++) {
@@ -107,6 +121,7 @@ log_row(ColumnGroups *groups, const Cells *cells, const Row *row, uint32_t hash)
             value.bits = (uint64_t)number;
         }
         value.key = (uint32_t)key;
+        groups->has_nulls |= value.kind == CELL_NULL;
         *logged++ = value;
     }
     groups->rows++;
@@ -139,17 +154,19 @@ groups_add(ColumnGroups *groups, PyObject *args)
     if (reserve(&groups->log, &groups->room, groups->rows + (size_t)(end - start), (size_t)width * sizeof(Value)) < 0) {
         return NULL;
     }
+    uint32_t known[KEYS_REMEMBERED] = {0};
     for (; start < end; start += HASHED_AT_A_TIME) {
         const Row *rows = cells->rows + start * width;
         Py_ssize_t count = Py_MIN(HASHED_AT_A_TIME, end - start);
         uint32_t hashes[HASHED_AT_A_TIME];
         for (Py_ssize_t at = 0; at < count; at++) {
             const Row *row = &rows[at * width];
-            hashes[at] = row->key_words ? hash_words(groups->seeds, cells->words + row->key_at, row->key_words) : 0;
+            int is_new = row->key_words && known_number(known, row) < 0;
+            hashes[at] = is_new ? hash_words(groups->seeds, cells->words + row->key_at, row->key_words) : 0;
             prefetch_slot(&groups->keys, hashes[at]);
         }
         for (Py_ssize_t at = 0; at < count; at++) {
-            if (rows[at * width].key_words && log_row(groups, cells, &rows[at * width], hashes[at]) < 0) {
+            if (rows[at * width].key_words && log_row(groups, cells, &rows[at * width], hashes[at], known) < 0) {
                 return NULL;
             }
         }
@@ -618,7 +635,7 @@ groups_choose(ColumnGroups *groups, PyObject *args)
         PyErr_SetString(PyExc_ValueError, "the rows have no such value");
         return NULL;
     }
-    if (chosen != groups->chosen || skips_nulls != groups->skips_nulls) {
+    if (chosen != groups->chosen || (groups->has_nulls && skips_nulls != groups->skips_nulls)) {
         forget_order(groups);
     }
     groups->chosen = chosen;
@@ -640,6 +657,7 @@ clear_groups(ColumnGroups *groups)
     clear_numbering(&groups->keys);
     clear_numbering(&groups->texts);
     groups->rows = 0;
+    groups->has_nulls = 0;
 }
 
 static PyObject *

@@ -6,14 +6,18 @@
 
 #include "scan_arrow.h"
 
+#define CODES_REMEMBERED 4096
+
+/* If texts have codes, then ``items`` and ``text`` are those of their dictionary. */
 typedef struct {
     int kind;
     Py_ssize_t width;       /* the bytes of a number, or of the position of a text; bools are bits */
     int is_signed;
-    long long least, most;  /* other ints are not plain */
+    long long least, most;  /* other ints and codes are not plain */
     Py_ssize_t offset;      /* of the first row in the buffers */
     Py_buffer valid, items; /* without the former, there are no nulls */
-    Py_buffer text;
+    Py_buffer text, codes;
+    Py_ssize_t code_width;  /* 0: there are no codes */
 } Column;
 
 static inline int
@@ -27,10 +31,10 @@ bit_at(const Py_buffer *bits, Py_ssize_t at)
                                           : (__int128)*(uint##bits##_t *)READ(uint##bits##_t))
 
 static inline __int128
-int_at(const Column *column, Py_ssize_t row)
+int_at(const Column *column, const Py_buffer *ints, Py_ssize_t width, Py_ssize_t row)
 {
-    const char *at = (const char *)column->items.buf + row * column->width;
-    switch (column->width) {
+    const char *at = (const char *)ints->buf + row * width;
+    switch (width) {
     case 1:
         return READ_INT(8);
     case 2:
@@ -46,7 +50,7 @@ int_at(const Column *column, Py_ssize_t row)
 
 /* Whether the cell is plain. */
 static inline int
-read_cell(const Column *column, Py_ssize_t row, Cell *cell)
+read_cell(const Column *column, Py_ssize_t row, Cell *cell, uint32_t *known_keys)
 {
     row += column->offset;
     if (column->valid.len && !bit_at(&column->valid, row)) {
@@ -62,16 +66,24 @@ read_cell(const Column *column, Py_ssize_t row, Cell *cell)
         *cell = float_cell(column->width == 4 ? *(float *)READ(float) : *(double *)READ(double));
         return 1;
     }
-    __int128 number = int_at(column, row);
+    if (column->code_width) {
+        __int128 code = int_at(column, &column->codes, column->code_width, row);
+        if (code < 0 || code > column->most) {
+            return 0;
+        }
+        row = (Py_ssize_t)code;
+    }
+    __int128 number = int_at(column, &column->items, column->width, row);
     if (column->kind != CELL_TEXT) {
         *cell = (Cell){.kind = column->kind, .bits = (uint64_t)number};
         return column->least <= number && number <= column->most;
     }
-    __int128 end = int_at(column, row + 1);
+    __int128 end = int_at(column, &column->items, column->width, row + 1);
     if (number < 0 || end < number || end > column->text.len) {
         return 0;
     }
     *cell = text_cell(end ? (const char *)column->text.buf + number : "", (Py_ssize_t)(end - number), NULL);
+    cell->known_key = column->code_width && row < CODES_REMEMBERED ? known_keys + row : NULL;
     return 1;
 }
 
@@ -81,24 +93,35 @@ release_column(Column *column)
     PyBuffer_Release(&column->valid);
     PyBuffer_Release(&column->items);
     PyBuffer_Release(&column->text);
+    PyBuffer_Release(&column->codes);
+}
+
+static inline int
+is_width(Py_ssize_t bytes)
+{
+    return bytes > 0 && bytes <= 16 && (bytes & (bytes - 1)) == 0;
 }
 
 /* -1: an exception, and nothing has to be released. */
 static int
 read_column(PyObject *description, Py_ssize_t rows, Column *column)
 {
-    if (!PyArg_Parse(description, "(inpLLny*y*y*)", &column->kind, &column->width, &column->is_signed, &column->least,
-                     &column->most, &column->offset, &column->valid, &column->items, &column->text)) {
+    if (!PyArg_Parse(description, "(inpLLny*y*y*y*n)", &column->kind, &column->width, &column->is_signed,
+                     &column->least, &column->most, &column->offset, &column->valid, &column->items, &column->text,
+                     &column->codes, &column->code_width)) {
         return -1;
     }
     Py_ssize_t width = column->width;
-    int kind = column->kind, is_width = width > 0 && width <= 16 && (width & (width - 1)) == 0;
+    int kind = column->kind, has_codes = column->code_width != 0;
     int is_kind = kind == CELL_FLOAT ? width == 4 || width == 8
                                      : kind == CELL_INT || kind == CELL_TEXT || kind == CELL_BOOL ||
                                            (CELL_CODED <= kind && kind < CELL_KINDS);
     __int128 end = (__int128)column->offset + rows, bit_bytes = (end + 7) / 8;
-    __int128 item_bytes = kind == CELL_BOOL ? bit_bytes : (end + (kind == CELL_TEXT)) * (is_width ? width : 0);
-    if (!is_width || !is_kind || column->offset < 0 || item_bytes > column->items.len ||
+    __int128 items = (has_codes ? (__int128)column->most + 1 : end) + (kind == CELL_TEXT);
+    __int128 item_bytes = kind == CELL_BOOL ? bit_bytes : items * (is_width(width) ? width : 0);
+    int do_codes_fit = !has_codes || (kind == CELL_TEXT && is_width(column->code_width) &&
+                                      end * column->code_width <= column->codes.len);
+    if (!is_width(width) || !is_kind || !do_codes_fit || column->offset < 0 || item_bytes > column->items.len ||
         (column->valid.len && bit_bytes > column->valid.len)) {
         PyErr_SetString(PyExc_ValueError, "the buffers of a column do not fit its description");
         release_column(column);
@@ -121,6 +144,7 @@ scan_arrow(PyObject *module, PyObject *args)
         return NULL;
     }
     Column columns[FIELDS_MAX];
+    uint32_t known_keys[CODES_REMEMBERED] = {0};
     Cells *cells = new_cells(module, descriptions, keys, is_number);
     while (cells != NULL && count < cells->fields &&
            read_column(PyTuple_GET_ITEM(descriptions, count), rows, &columns[count]) == 0) {
@@ -131,7 +155,7 @@ scan_arrow(PyObject *module, PyObject *args)
         Cell found[FIELDS_MAX];
         int is_plain = 1;
         for (int field = 0; field < count; field++) {
-            is_plain &= read_cell(&columns[field], row, &found[field]);
+            is_plain &= read_cell(&columns[field], row, &found[field], known_keys);
         }
         ended = is_plain ? add_row(cells, found) : ROW_NOT_PLAIN;
         row += ended == ROW_ADDED;

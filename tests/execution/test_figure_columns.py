@@ -130,6 +130,29 @@ def test_texts_in_other_layouts_become_no_rows(with_compiled_part, tmp_path, lay
     assert (found[0], mapped) == ([*map(repr, expected)], [])
 
 
+@pytest.mark.parametrize("key", ["k", ("k", "w")])
+@pytest.mark.parametrize("last", [b"z", b"\xff"])
+@pytest.mark.parametrize("codes", ["", "int8", "uint32"])
+def test_codes_for_texts_give_the_same_as_the_texts(with_compiled_part, tmp_path, key, last, codes):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    texts = pa.array([b"", b"a text of many bytes", None, "é".encode()] * 300 + [last])
+    texts = texts.view(pa.string())
+    table = pa.table({"k": texts, "w": pa.array(["x", "y", "y"] * 400 + ["x"]), "v": range(1201)})
+    figures = [("v", reducers.sum), ("w", reducers.max), ("k", reducers.count_distinct)]
+    parquet.write_table(table, tmp_path / "table", use_dictionary=False)
+    expected, mapped = run(key, figures, split_of(tmp_path / "table", Rows("table")), []), []
+    if codes:
+        coded = texts.dictionary_encode()
+        coded = pa.DictionaryArray.from_arrays(coded.indices.cast(codes), coded.dictionary)
+        table = table.set_column(0, "k", coded)
+        with pa.ipc.new_file(tmp_path / "table", table.schema) as file:
+            file.write_table(table)
+    else:
+        parquet.write_table(table, tmp_path / "table")
+    assert run(key, figures, split_of(tmp_path / "table", Rows("table")), mapped) == expected
+    assert (len(expected[2]), len(mapped)) == ((0, 0) if last == b"z" else (1, 1200))
+
+
 @pytest.mark.parametrize("last_day", [0, 3_000_000])
 def test_a_value_in_another_column_makes_its_row_bad(with_compiled_part, tmp_path, last_day):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")

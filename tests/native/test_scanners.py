@@ -107,11 +107,15 @@ def test_all_white_space_separates_fields_or_stops_the_scanner():
         (1, 2, True, 0, 9, 0, b"", bytes(16), b""),
         (2, 4, True, 0, 9, 0, b"", bytes(8), b""),
         (0, 1, True, 0, 9, 7, b"\xff", bytes(16), b""),
+        (2, 4, True, 0, 1, 0, b"", bytes(11), b"", bytes(2), 1),
+        (2, 4, True, 0, 1, 0, b"", bytes(12), b"", bytes(3), 2),
+        (2, 4, True, 0, 1, 0, b"", bytes(12), b"", bytes(6), 3),
+        (0, 4, True, 0, 1, 0, b"", bytes(12), b"", bytes(2), 1),
     ],
 )
 def test_buffers_that_do_not_fit_are_refused(column):
     with pytest.raises(ValueError, match="do not fit"):
-        compiled.scan_arrow((column,), 1, False, 2, 0)
+        compiled.scan_arrow(((*column, b"", 0)[:11],), 1, False, 2, 0)
 
 
 def test_a_failing_allocation_raises_memory_error():

@@ -15,6 +15,7 @@ from pyarrow import types
 
 from map_reduce.readers.columns import cells
 from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
+from map_reduce.readers.tables.arrow_values import has_text_codes, simplify
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
 from map_reduce.readers.tables.unread_columns import drop_checked
 from map_reduce.readers.text.lines import Lines, PieceAt
@@ -45,7 +46,7 @@ def scan_table(
                     unusual_rows = 1
                 start = end
             if (end := min(len(rows), start + unusual_rows)) > start:
-                dicts = to_dicts(lines, rows.slice(start, end - start), number + start)
+                dicts = to_dicts(lines, simplify(rows.slice(start, end - start)), number + start)
                 yield range(number + start, number + end), dicts, bytes_in
             start, unusual_rows = end, min(4 * unusual_rows, ROWS_MAX)
         number += len(rows)
@@ -62,20 +63,29 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
     for index, name in enumerate(wanted.function.all):
         field, column = batch.schema.field(name), batch.column(name)
         is_number = wanted.function.is_number and index == len(wanted.function.fields)
-        column = _to_plain_layout(column)
-        kind = _find_kind(column.type, is_number)
+        has_codes = has_text_codes(column)
+        column = column if has_codes else _to_plain_layout(column)
+        values = column.dictionary if has_codes else column
+        kind = _find_kind(values.type, is_number)
         if kind is None or b"ARROW:extension:name" in (field.metadata or {}):
             return None
-        if kind == cells.TEXT and not _is_valid(column):
+        if kind == cells.TEXT and not _is_valid(values):
             return None
-        least, most = _INT_MIN, _INT_MAX
+        least, most = _INT_MIN, len(values) - 1 if has_codes else _INT_MAX
         if unit := cells.TIME_UNITS.get(kind):
             least = (datetime.datetime.min - cells.EPOCH) // unit
             most = (datetime.datetime.max - cells.EPOCH) // unit
-        buffers = [b"" if buffer is None else buffer for buffer in [*column.buffers(), None][:3]]
-        layout = _count_item_bytes(column.type), not types.is_unsigned_integer(column.type)
-        descriptions.append((kind, *layout, least, most, column.offset, *buffers))
+        valid, codes, _ = _list_buffers(column)
+        buffers = valid, *_list_buffers(values)[1:], codes
+        int_type = column.type.index_type if has_codes else column.type
+        layout = _count_item_bytes(values.type), not types.is_unsigned_integer(int_type)
+        code_bytes = _count_item_bytes(int_type) if has_codes else 0
+        descriptions.append((kind, *layout, least, most, column.offset, *buffers, code_bytes))
     return tuple(descriptions)
+
+
+def _list_buffers(column: Any) -> list[Any]:
+    return [b"" if buffer is None else buffer for buffer in [*column.buffers(), None][:3]]
 
 
 def _to_plain_layout(column: Any) -> Any:

@@ -33,6 +33,9 @@ _VALUE_ERRORS = (ValueError, OverflowError, pa.ArrowNotImplementedError)
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 24 * 60 * 60 * 10**9
 
+CODES_FEW = 1 << 12
+"""A dictionary of this size costs little, even if it comes with few rows."""
+
 PARSED_VALUES_MIN = 1 << 6
 """Shorter columns are not converted through text, which needs an import of about 50 ms."""
 
@@ -115,16 +118,31 @@ def _one_by_one(
             yield None
 
 
-def simplify(rows: Any) -> Any:
+def simplify(rows: Any, *, keeps_codes: bool = False) -> Any:
     """Return a record batch or table with the same values, in types that convert faster.
 
     Dictionaries are decoded, and nanoseconds become microseconds in columns where this is exact.
+
+    Args:
+        keeps_codes: leave the columns for which :func:`has_text_codes` holds.
     """
     fields, columns = [], []
     for field, column in zip(rows.schema, rows.columns, strict=True):
-        columns.append(simplify_column(column))
+        columns.append(
+            column if keeps_codes and has_text_codes(column) else simplify_column(column)
+        )
         fields.append(field.with_type(columns[-1].type))
     return type(rows).from_arrays(columns, schema=pa.schema(fields))
+
+
+def has_text_codes(column: Any) -> bool:
+    """Whether an array consists of codes for a small dictionary of texts, which a scanner reads."""
+    if not types.is_dictionary(column.type):
+        return False
+    texts = column.dictionary
+    is_text = types.is_string(texts.type) or types.is_large_string(texts.type)
+    is_small = len(texts) <= max(len(column), CODES_FEW)
+    return bool(is_text and is_small and not texts.offset and not texts.null_count)
 
 
 def simplify_column(column: Any) -> Any:

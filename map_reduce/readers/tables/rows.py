@@ -66,7 +66,7 @@ class TableRows(RecordKind):
 
         Args:
             needed: if the rows have all these columns, the others are left out. Unless it is None,
-                the rows are for a scanner, which is faster with long batches.
+                the rows are for a scanner, which is faster with long batches and codes for texts.
         """
         columns = self.rows.columns
         table = open_table(file, split, columns)
@@ -80,14 +80,12 @@ class TableRows(RecordKind):
             columns = needed
             table.select(columns)
         checked: set[str] = set()
+        from map_reduce.readers.tables import arrow_values, unread_columns  # they need pyarrow
+
         if self.rows.unread and not (is_narrow or self.batches):
-            from map_reduce.readers.tables import unread_columns
-
             checked = unread_columns.leave_out(table, columns, self.rows.unread)
-        from map_reduce.readers.tables.arrow_values import (
-            simplify,  # needs pyarrow, which is there now
-        )
-
+        if is_scanned and not self.batches:
+            unread_columns.keep_text_codes(table, columns or names)
         partition_values = parse_partition_columns(
             split.path, columns or None, table.names, self.rows.texts
         )
@@ -110,7 +108,9 @@ class TableRows(RecordKind):
                     batch = batch.append_column(name, column)
                 if renamed:
                     batch = batch.rename_columns([renamed[name] for name in batch.schema.names])
-                rows = batch if self.batches else simplify(batch)
+                rows = (
+                    batch if self.batches else arrow_values.simplify(batch, keeps_codes=is_scanned)
+                )
                 if (
                     pending and rows.schema != pending[0].schema
                 ):  # units of time depend on the values

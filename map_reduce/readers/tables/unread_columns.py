@@ -41,8 +41,14 @@ def leave_out(table: TableFile, columns: tuple[str, ...], unread: Collection[str
     skipped = {name for name in unseen if _is_valid_in_file(table, stored[name])}
     if skipped:
         table.select(tuple(name for name in names if name not in skipped))
-    table.keep_dictionaries([name for name in unseen if _is_text(stored[name].type)])
+    keep_text_codes(table, unseen)
     return {*unseen}
+
+
+def keep_text_codes(table: TableFile, names: Collection[str]) -> None:
+    """Let a table give the texts in these columns as codes for a dictionary, if that saves time."""
+    fields = (field for field in table.schema if field.name in names)
+    table.keep_dictionaries([field.name for field in fields if _is_text(field.type)])
 
 
 def drop_checked(batch: Any, unseen: Collection[str]) -> Any:
