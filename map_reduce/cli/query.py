@@ -281,8 +281,9 @@ class Query:
             if isinstance(part, reducers.Reducer) and _compares(part) and not _calculates(part)
         }
         if wrapped:
-            several = {**self._reducers, **wrapped}
-            self.functions["reduce"] = wrapped.get("") or reducers.as_reducer(several)
+            checked: Any = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
+            checked.unchecked = self._reduce  # for the keys of the cache
+            self.functions["reduce"] = checked
 
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Apply ``--key`` and ``--value``."""

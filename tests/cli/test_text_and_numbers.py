@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.cli.expressions import Inline, Notation
+from map_reduce.cli.query import Query
 from map_reduce.errors import FunctionError
 from map_reduce.util.user_warnings import logged_warnings
 
@@ -180,3 +181,16 @@ def test_commands(shell, arguments, expected, says):
     assert shell(arguments) == expected
     messages = [line for line in shell.messages.splitlines(True) if "recognised" not in line]
     assert says in "".join(messages) if says else not messages
+
+
+@pytest.mark.usefixtures("_files")
+@pytest.mark.parametrize(("column", "reduce"), [("k", "max"), ("n", "count,max")])
+def test_the_check_of_rankings_does_not_change_the_keys_of_the_cache(
+    shell, monkeypatch, column, reduce
+):
+    command = f'gaps.csv --map \'fields("k", value="{column}")\' --reduce {reduce} --cache'
+    with monkeypatch.context() as without_check:
+        without_check.setattr(Query, "_check_rankings", lambda *_: None)
+        stored = shell(command)
+    assert shell(command) == stored
+    assert "mapped nothing" in shell.messages

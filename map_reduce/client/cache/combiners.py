@@ -49,6 +49,8 @@ def describe_combining(reduce: Any, combine: Any, cache: Cache, sort_values: Any
         return Combining(("", *sums))
     is_ready_made = has_optional_combiner(functions)
     combiner = reducers.count if counts else reduce if is_ready_made else combine
+    if is_ready_made:  # the shell's checks change no value
+        combiner = getattr(combiner, "unchecked", combiner)
     fingerprint = fingerprint_code({"combine": combiner}, Cache(version=cache.version))
     tag = fingerprint.digest[:TAG_BYTES].hex()
     return Combining((tag, "", *sums) if is_ready_made else (tag,), fingerprint)
