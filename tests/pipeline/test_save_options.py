@@ -101,6 +101,41 @@ def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
     assert path.exists()
 
 
+@pytest.fixture(params=["attributes", "note"])
+def either_mark(request, monkeypatch):
+    if request.param == "note":
+        monkeypatch.delattr(os, "setxattr", raising=False)
+
+
+@pytest.mark.usefixtures("either_mark")
+@pytest.mark.parametrize("name", ["city=Rome/part-00000.jsonl", "part-00000.csv"])
+def test_only_saved_parts_are_overwritten(server, tmp_path, name):
+    out, rows = tmp_path / "out", server.read(ROWS)
+    for mode in ("error", "append", "overwrite", "overwrite"):
+        paths = rows.save(out, mode=mode, partition_by="city")
+    assert sorted(path for path in out.rglob("*") if path.is_file()) == sorted(paths)
+    (out / name).write_text("mine")
+    before = contents(out)
+    with pytest.raises(OutputError, match=f"has {name}, which is not replaced"):
+        server.read([0]).map(lambda n: 1 / n).save(out, mode="overwrite")
+    assert contents(out) == before
+
+
+@pytest.mark.usefixtures("either_mark")
+def test_append_neither_replaces_nor_marks_the_files_of_others(server, tmp_path):
+    (out := tmp_path / "out.parquet").mkdir()
+    parquet.write_table(
+        pytest.importorskip("pyarrow").table({"x": [1]}), out / "part-00000.parquet"
+    )
+    server.read([{"x": 2}]).save(out, mode="append")
+    before = contents(out)
+    for mode in ("append", "overwrite"):
+        with pytest.raises(OutputError, match=r"has part-00000\.parquet, which is not replaced"):
+            server.read([{"x": 2.5}]).save(out, mode=mode)
+    assert contents(out) == before
+
+
+@pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypatch, is_killed):
     out, rename = tmp_path / "out", Path.rename
@@ -124,6 +159,7 @@ def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypa
         with pytest.raises(OutputError, match="is not empty"):
             server.read([]).save(out)
     assert contents(out) == before
+    assert server.read([5]).save(out, mode="overwrite") == [*out.iterdir()]
 
 
 @pytest.mark.parametrize("name", ["out.csv.gz", "out.parquet"])
@@ -239,10 +275,8 @@ def test_a_single_file_has_all_columns_once(server, tmp_path):
     assert parquet.read_table(path).to_pydict() == {"a\nb": [1, 2.5], "c": [None, "x"]}
 
 
-@pytest.mark.parametrize("has_attributes", [True, False])
-def test_only_a_saved_single_file_is_overwritten(server, tmp_path, monkeypatch, has_attributes):
-    if not has_attributes:
-        monkeypatch.delattr(os, "setxattr", raising=False)
+@pytest.mark.usefixtures("either_mark")
+def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
     path = tmp_path / "out" / "a.txt"
     for text in ("first", "second"):
         assert server.read([text]).save(path, single_file=True, mode="overwrite") == [path]

@@ -59,6 +59,9 @@ def test_partitions_are_appended_and_overwritten(s3, server, monkeypatch):
     assert server.read(table).collect() == rows
     save(rows[:1], "overwrite")
     assert s3.files.find("books/out.parquet") == ["books/out.parquet/k=a%2Fb/part-00000.parquet"]
+    s3.put("out.parquet/k=c/part-00000.parquet", b"x")
+    with pytest.raises(OutputError, match=r"has k=c/part-00000\.parquet, which is not replaced"):
+        save(rows, "overwrite")
     s3.put("out.parquet/k=c/mine", b"x")
     with pytest.raises(OutputError, match="has k=c/mine"):
         save(rows, "overwrite")
@@ -91,9 +94,9 @@ def test_the_script_uploads_only_the_staged_files_that_it_changes(s3, server, mo
     s3.put(f"{stale}/token", b"x")
     s3.files.call_s3("create_multipart_upload", Bucket="books", Key=f"{stale}/file")
 
-    def upload_and_note(files: Any, path: Any, key: str, *rest: Any) -> Any:
+    def upload_and_note(files: Any, path: Any, key: str, *rest: Any, **options: Any) -> Any:
         uploaded.append(key)
-        return upload(files, path, key, *rest)
+        return upload(files, path, key, *rest, **options)
 
     monkeypatch.setattr(uploads, "upload", upload_and_note)
     options = {"partition_by": "k", "storage_options": s3.options}

@@ -25,8 +25,14 @@ from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.pipeline import saving
 from map_reduce.client.results.destinations import open_destination
+from map_reduce.client.results.save import save
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
+from map_reduce.errors import (
+    InputChangedError,
+    InputMissingError,
+    InputUnreadableError,
+    OutputError,
+)
 from map_reduce.execution.pipeline.staging import UPLOAD_BYTES_MIN, StagingWriter
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
@@ -173,7 +179,7 @@ def test_addresses_by_hadoops_own_library(
     connections.disconnect()
 
 
-def test_staged_files_are_renamed(
+def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def create(self: LocalHadoop, path: str, **options: Any) -> Any:
@@ -196,4 +202,10 @@ def test_staged_files_are_renamed(
         assert part.is_staged
         saving.save_parts([part], open_destination(address), "lines", session)
     assert [path.read_bytes() for path in (tmp_path / "out").iterdir()] == [b"b" * UPLOAD_BYTES_MIN]
+    for mode in ("append", "overwrite", "overwrite"):
+        save([[[("a", 1)]]], open_destination(address, None, SaveOptions(mode), "text"), "text")
+    [path] = (tmp_path / "out").iterdir()
+    path.write_bytes(b"of Hadoop")
+    with pytest.raises(OutputError, match=f"has {path.name}, which is not replaced"):
+        open_destination(address, None, SaveOptions("overwrite"), "text").check()
     connections.disconnect()

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from map_reduce.client.inputs.finding.local_search import is_unfinished, list_partitioned
+from map_reduce.client.results import marks
 from map_reduce.client.results.publishing import (
     MANIFEST,
     PART,
@@ -21,6 +22,7 @@ from map_reduce.client.results.publishing import (
     find_earlier,
     is_file_error,
     parse_manifest,
+    unmarked_error,
 )
 from map_reduce.errors import OutputError
 
@@ -57,6 +59,8 @@ class FolderDestination:
             elif self._mode == "error" and (hidden := [*filter(is_unfinished, names)]):
                 self._delete([*filter(PART.fullmatch, names), *hidden])  # of an early release
             self.earlier = find_earlier(self, list_partitioned(self._path), self._mode)
+            if self._mode == "overwrite":
+                self._check_marks(self.earlier)
 
     def __enter__(self) -> FolderDestination:
         self.check()
@@ -111,6 +115,9 @@ class FolderDestination:
     def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
         """Give all files their names, delete the replaced ones, and return the paths."""
         with self._translating_errors():
+            self._check_marks(replaced)
+            earlier = (self._path / name for name in self.earlier)
+            marks.mark(self._path, map(self._unfinished, self._names), earlier)
             self._note_leftovers(self._names)
             for name in self._names:
                 if replaced:  # after a power cut, these may be the only copies
@@ -123,6 +130,10 @@ class FolderDestination:
             self._delete(replaced)
             self._note_leftovers(())
             return self._number_from_zero()
+
+    def _check_marks(self, names: Sequence[str]) -> None:
+        if names and (path := marks.find_unmarked(self._path, map(self._path.joinpath, names))):
+            raise unmarked_error(self, str(path.relative_to(self._path)))
 
     def _number_from_zero(self) -> list[Path]:
         """Rename the parts to the numbers that are free again. Each step keeps their order."""

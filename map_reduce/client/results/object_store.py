@@ -14,16 +14,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.finding.local_search import STAGING
+from map_reduce.client.results import marks
 from map_reduce.client.results.publishing import (
     MANIFEST,
     already_saving_error,
     find_earlier,
     is_file_error,
     parse_manifest,
+    unmarked_error,
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import Storage
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import S3_SCHEMES, redact_address
 
 if TYPE_CHECKING:
     from concurrent import futures
@@ -58,7 +60,9 @@ class StoreDestination:
         self.earlier: list[str] = []
         self._mode = mode
         self._scratch_files = 0
-        self._upload_options: dict[str, Any] = {}
+        self._is_s3 = address.partition("://")[0].lower() in S3_SCHEMES
+        self._upload_options: dict[str, Any] = {"Metadata": marks.METADATA} if self._is_s3 else {}
+        self._marked: dict[str, str] = {}  # the stamps of the earlier files that were checked
         self._address = address
         self._display_name = redact_address(address)
         self._format_error = partial(
@@ -84,15 +88,17 @@ class StoreDestination:
     def check(self) -> None:
         """Check what the place has, after deleting the files of an interrupted save."""
         with self._translating_errors():
-            sizes = self._sizes()
-            if MANIFEST in sizes:
+            stamps = self._stamps()
+            if MANIFEST in stamps:
                 time.sleep(ABANDONED_AFTER_S)  # there is no way to ask the program that saves there
-                if self._sizes() != sizes:
+                if self._stamps() != stamps:
                     raise already_saving_error(self)
                 leftovers = parse_manifest(self._files.cat_file(self._key(MANIFEST)))
-                self._delete([*(leftovers & sizes.keys()), MANIFEST])
-                sizes = self._sizes()
-            self.earlier = find_earlier(self, sizes, self._mode)
+                self._delete([*(leftovers & stamps.keys()), MANIFEST])
+                stamps = self._stamps()
+            self.earlier = find_earlier(self, stamps, self._mode)
+            if self._mode == "overwrite":
+                self._check_marks(self.earlier, stamps)
 
     def __enter__(self) -> StoreDestination:
         from concurrent import futures
@@ -116,7 +122,7 @@ class StoreDestination:
                     if succeeded and name not in self._committed:
                         upload.result().discard()
                 if self._is_publishing:
-                    there = self._sizes()
+                    there = self._stamps()
                     self._delete(name for name in (*self._written, MANIFEST) if name in there)
             except Exception as cleanup_error:  # noqa: BLE001  the next save there tries again
                 log.warning(
@@ -158,17 +164,60 @@ class StoreDestination:
         with self._translating_errors():
             for upload in self._uploads.values():
                 upload.result()
-            if sorted(self._sizes()) != self.earlier:  # since the first check
+            if sorted(stamps := self._stamps()) != self.earlier:  # since the first check
                 raise already_saving_error(self)
+            self._check_marks(replaced, stamps)
             self._is_publishing = True
             self._files.pipe_file(self._key(MANIFEST), json.dumps([*self._uploads]).encode())
             for _ in self._threads.map(self._commit, self._uploads):
                 pass
+            if not self._is_s3:
+                self._write_note()
             self._is_published = True
             if replaced:
                 self._files.pipe_file(self._key(MANIFEST), json.dumps(replaced).encode())
             self._delete([*replaced, MANIFEST, *filter(_is_unfinished, self._list_all())])
         return [f"{self._address}/{name}" for name in self._uploads]
+
+    def _check_marks(self, names: Sequence[str], stamps: dict[str, str]) -> None:
+        """Raise OutputError unless a save has written these files."""
+        from concurrent import futures
+
+        if not (names := [name for name in names if self._marked.get(name) != stamps[name]]):
+            return
+        if self._is_s3:
+            with futures.ThreadPoolExecutor(UPLOAD_THREADS, "map-reduce-save") as threads:
+                pairs = zip(names, threads.map(self._has_metadata, names), strict=True)
+                marked = {name: stamps[name] for name, is_marked in pairs if is_marked}
+        else:
+            marked = self._read_note()
+        for name in names:
+            if marked.get(name) != stamps[name]:
+                raise unmarked_error(self, name)
+        self._marked |= marked
+
+    def _has_metadata(self, name: str) -> bool:
+        return bool(self._files.metadata(self._key(name), refresh=True) == marks.METADATA)
+
+    def _read_note(self) -> dict[str, str]:
+        if "/" in self._path:  # nothing is beside a bucket
+            with contextlib.suppress(FileNotFoundError, PermissionError, ValueError):
+                return dict(json.loads(self._files.cat_file(marks.note_of(self._path))))
+        return {}
+
+    def _write_note(self) -> None:
+        """Note the stamps of the committed files, and keep those of the earlier ones."""
+        try:
+            noted = self._read_note() if self.earlier else {}
+            stamps = {
+                name: stamp
+                for name, stamp in self._stamps().items()
+                if name in self._uploads or noted.get(name) == stamp
+            }
+            if stamps and "/" in self._path:
+                self._files.pipe_file(marks.note_of(self._path), json.dumps(stamps).encode())
+        except Exception as error:  # noqa: BLE001  the results are good without it
+            log.info("no later save can overwrite %s: %s", self, self._format_error(error))
 
     def _key(self, name: str) -> str:
         return f"{self._path}/{name}"
@@ -183,7 +232,8 @@ class StoreDestination:
             if destination == self._address:
                 source = self._key(f"{folder}/{staged.file.name}")
                 try:
-                    return uploads.move(self._store, source, key, staged.file.size_bytes, check)
+                    size_bytes, options = staged.file.size_bytes, self._upload_options
+                    return uploads.move(self._store, source, key, size_bytes, check, **options)
                 except FileNotFoundError:
                     raise staged.lost_error("it is missing") from None
             staged.fetch(path)
@@ -200,12 +250,14 @@ class StoreDestination:
         if self._stopped.is_set():
             raise OutputError(f"saving in {self} was interrupted")
 
-    def _sizes(self) -> dict[str, int]:
-        """Return the sizes of the files that are there, by name."""
-        return {name: size for name, size in self._list_all().items() if not _is_unfinished(name)}
+    def _stamps(self) -> dict[str, str]:
+        """Return the files that are there, each with a text that changes if it is written."""
+        return {name: stamp for name, stamp in self._list_all().items() if not _is_unfinished(name)}
 
-    def _list_all(self, folder: str = "") -> dict[str, int]:
-        """Return the sizes by name, also in partition folders, and of unfinished files."""
+    def _list_all(self, folder: str = "") -> dict[str, str]:
+        """Return the stamps by name, also in partition folders, and of unfinished files."""
+        from map_reduce.readers.storage.file_status import version_checksum
+
         path = f"{self._path}/{folder}".rstrip("/")
         try:
             entries = self._store.ask("ls", path or "/", detail=True).wait()
@@ -215,16 +267,16 @@ class StoreDestination:
             raise  # the bucket does not exist
         if any(info["name"] == self._path and info["type"] == "file" for info in entries):
             raise is_file_error(self)
-        sizes: dict[str, int] = {}
+        stamps: dict[str, str] = {}
         for info in entries:
             name = info["name"].removeprefix(f"{self._path}/").rstrip("/")
             if name == folder or STAGING.fullmatch(name):  # an object can mark the folder itself
                 continue
             if info["type"] == "directory" and "=" in name.rpartition("/")[2]:
-                sizes |= self._list_all(name)
+                stamps |= self._list_all(name)
             else:
-                sizes[name] = info["size"]
-        return sizes
+                stamps[name] = f"{info['size']}:{version_checksum(info)}"
+        return stamps
 
     def _delete(self, names: Iterable[str]) -> None:
         for name in names:

@@ -9,7 +9,8 @@ an interrupted one, and deletes them.
 
 The manifest always lists the files that must go if the save ends at that moment. So to replace
 earlier files, a save publishes the new ones under other names, and then lists the earlier ones
-instead. Until that one write the earlier data counts, and after it the new data.
+instead. Until that one write the earlier data counts, and after it the new data. Only files with
+the mark of a save (``marks.py``) are replaced.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ PART = re.compile(
     rf"(?P<ending>\.({'|'.join(row.suffix for row in FORMATS.values())})"
     rf"(\.({'|'.join(COMPRESSIONS)}))?)"
 )
-"""The names by which the files of an earlier save are recognised, below its folder."""
+"""The names of the files of a save, below its folder. Other programs use such names too."""
 
 
 class Destination(Protocol):
@@ -101,6 +102,14 @@ def find_earlier(destination: Destination, names: Iterable[str], mode: str) -> l
             f"mode={mode!r} leaves the folder alone; move that away, or name another folder"
         )
     return found
+
+
+def unmarked_error(destination: Destination, name: str) -> OutputError:
+    return OutputError(
+        f"{destination} has {name}, which is not replaced, because save has not written it, or it "
+        "was changed or copied since then. Nothing was deleted. Delete the folder if you do not "
+        "need its files, or name another folder"
+    )
 
 
 def is_file_error(destination: Destination) -> OutputError:

@@ -1,28 +1,18 @@
-"""Publishes one file, and marks it so that a later save can recognise and replace it.
-
-The mark is an attribute of the file, or metadata of the object, so it appears with the file.
-``docs/decisions/0028-files-of-results-appear-together.md`` has the reasons.
-"""
+"""Publishes one file, with the mark by which a later save recognises it (``marks.py``)."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from map_reduce.client.results import marks
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import OutputError
-from map_reduce.util.redaction import S3_SCHEMES
-
-log = logging.getLogger(__name__)
-
-_ATTRIBUTE = "user.map-reduce.saved"
-_METADATA = {"writer": "map-reduce"}
 
 
 class LocalFile(FolderDestination):
@@ -31,7 +21,6 @@ class LocalFile(FolderDestination):
     def __init__(self, path: Path, *, overwrites: bool) -> None:
         self._shown, self._target = path, Path(os.path.realpath(path))
         super().__init__(self._target.parent / f".{self._target.name}.saving")
-        self._note = self._target.parent / f".{self._target.name}.saved"
         self._overwrites = overwrites
 
     def __str__(self) -> str:
@@ -61,7 +50,7 @@ class LocalFile(FolderDestination):
             written = self._unfinished(self._names[0])
             if self._target.exists():
                 written.chmod(self._target.stat().st_mode)
-            self._mark(written)
+            marks.mark(self._target, [written], [self._target])  # the rename can still fail
             written.replace(self._target)
         return [self._shown]
 
@@ -70,32 +59,12 @@ class LocalFile(FolderDestination):
             if self._target.is_dir():
                 raise _is_folder_error(self)
             if self._target.exists():
-                _check_replaceable(self, overwrites=self._overwrites, is_ours=self._is_marked())
+                is_ours = not marks.find_unmarked(self._target, [self._target])
+                _check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
 
     def _remove_folder(self) -> None:
         with contextlib.suppress(OSError):  # another save has begun in it
             self._path.rmdir()
-
-    def _mark(self, written: Path) -> None:
-        try:
-            os.setxattr(written, _ATTRIBUTE, _stamp(written))
-        except (AttributeError, OSError) as error:
-            log.info("%s can have no attributes, so its mark is a hidden file: %s", self, error)
-            files = filter(Path.exists, (self._target, written))  # the rename can still fail
-            self._note.write_bytes(b" ".join(map(_stamp, files)))
-
-    def _is_marked(self) -> bool:
-        try:
-            marks = os.getxattr(self._target, _ATTRIBUTE)
-        except (AttributeError, OSError):
-            marks = self._note.read_bytes() if self._note.exists() else b""
-        return _stamp(self._target) in marks.split()
-
-
-def _stamp(path: Path) -> bytes:
-    """Return a text that changes if another program writes to the file."""
-    status = path.stat()
-    return f"{status.st_size}:{status.st_mtime_ns}".encode()
 
 
 class StoreFile(StoreDestination):
@@ -104,10 +73,7 @@ class StoreFile(StoreDestination):
     def __init__(self, address: str, options: str, *, overwrites: bool) -> None:
         super().__init__(address, options)
         self._overwrites = overwrites
-        self._is_s3 = address.partition("://")[0].lower() in S3_SCHEMES
-        if self._is_s3:
-            self._upload_options = {"Metadata": _METADATA}
-        elif overwrites:
+        if overwrites and not self._is_s3:
             raise OutputError(
                 f"{self} cannot be overwritten as a single file, because only local disks and S3 "
                 "keep the mark of an earlier save; leave out single_file=True, or mode='overwrite'"
@@ -123,7 +89,7 @@ class StoreFile(StoreDestination):
                 return
             if info["type"] != "file":
                 raise _is_folder_error(self)
-            is_ours = self._is_s3 and self._files.metadata(self._path, refresh=True) == _METADATA
+            is_ours = self._is_s3 and self._has_metadata("")
             _check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Any]:

@@ -87,7 +87,7 @@ class NativeCorrections(_CommonCorrections):
 class LibhdfsCorrections(_CommonCorrections):
     """The corrections for Hadoop's own library."""
 
-    def cat_file(self, path: str, start: int, end: int) -> bytes:
+    def cat_file(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
         """Read a range. By default, the class opens a file so that only its beginning can be
         read."""
         data: bytes = super().cat_file(path, start, end, seekable=True)  # type: ignore[misc]

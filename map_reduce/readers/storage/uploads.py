@@ -52,11 +52,19 @@ def upload(
 
 
 def move(
-    store: RemoteStore, source: str, key: str, size_bytes: int, on_piece: Callable[[], object]
+    store: RemoteStore,
+    source: str,
+    key: str,
+    size_bytes: int,
+    on_piece: Callable[[], object],
+    **options: Any,
 ) -> PendingFile:
-    """Prepare another name for a file. Its bytes stay in the store, and the old name can stay."""
+    """Prepare another name for a file. Its bytes stay in the store, and the old name can stay.
+
+    ``options`` are those of an upload to S3.
+    """
     if isinstance(store.files, S3Corrections):
-        return _S3Copy(store.files, source, key, size_bytes, on_piece)
+        return _S3Copy(store.files, source, key, size_bytes, on_piece, **options)
     return _QuickMove(store, source, key)
 
 
@@ -96,11 +104,17 @@ class _S3Copy:
     """A copy takes long in S3, so it is made as the pieces of an upload."""
 
     def __init__(
-        self, files: Any, source: str, key: str, size_bytes: int, on_piece: Callable[[], object]
+        self,
+        files: Any,
+        source: str,
+        key: str,
+        size_bytes: int,
+        on_piece: Callable[[], object],
+        **options: Any,
     ) -> None:
         self._files = files
         bucket, name, _ = files.split_path(key)
-        started = files.call_s3("create_multipart_upload", Bucket=bucket, Key=name)
+        started = files.call_s3("create_multipart_upload", Bucket=bucket, Key=name, **options)
         self._where = {"Bucket": bucket, "Key": name, "UploadId": started["UploadId"]}
         self._pieces: list[dict[str, Any]] = []
         copied = {"Bucket": bucket, "Key": files.split_path(source)[1]}
