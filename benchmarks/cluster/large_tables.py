@@ -5,10 +5,11 @@
 
 The join is an outer join with a table of a fifth of the size, so both are shuffled. Each job has a
 ring of its own, with one worker on each node, and its answer is checked. The temporary folder
-needs room for about eight times the input.
+needs room for about six times the input, which is included.
 
 "script" is what this process reads and writes, and the next two columns are what the nodes shuffle
-and copy, all as ratios to the input. "processor" is the time of the tasks for each MB.
+and copy. "disk" is the most space that the job takes, beside its input. All these are ratios to
+the input. "processor" is the time of the tasks for each MB.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import signal
+import shutil
 import sys
 import tempfile
 import threading
@@ -30,6 +31,7 @@ import psutil
 
 from lib import local_ring, measure
 from map_reduce import Csv, ServerInterface, reducers
+from map_reduce.util.fs import LOCK_NAME
 
 ORDERS_PER_CUSTOMER = 5
 COUNTRIES = 50
@@ -42,13 +44,14 @@ class LargeTables(NamedTuple):
     totals: dict[int, int]
 
 
-def write_tables(folder: Path, gigabytes: float, row_bytes: int) -> LargeTables:
+def write_tables(folder: Path, gigabytes: float, row_bytes: int, for_join: bool) -> LargeTables:
     chance, orders = random.Random(1), round(gigabytes * 1e9 / row_bytes)
     customers, totals = orders // ORDERS_PER_CUSTOMER, Counter[int]()
     notes = [chance.randbytes(max(1, row_bytes // 2 - 10)).hex() for _ in range(4096)]
-    with open(folder / "customers.csv", "w") as file:
-        file.write("customer,country,address\n")
-        file.writelines(f"{n},{n % COUNTRIES},{notes[n % 4096]}\n" for n in range(customers))
+    if for_join:
+        with open(folder / "customers.csv", "w") as file:
+            file.write("customer,country,address\n")
+            file.writelines(f"{n},{n % COUNTRIES},{notes[n % 4096]}\n" for n in range(customers))
     with open(folder / "orders.csv", "w") as file:
         file.write("order,customer,amount,note\n")
         for number in range(orders):
@@ -96,11 +99,13 @@ JOBS = {"sort": sort, "join": join}
 
 @contextmanager
 def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) -> Iterator[None]:
-    """Note the peak memory of workers, and kill a node when they have read so many bytes."""
+    """Note the peak memory of workers and the least free space, and kill a node when the
+    workers have read so many bytes."""
     nodes, has_ended, read = [*map(psutil.Process, pids)], threading.Event(), {}
 
     def watch() -> None:
         while not has_ended.wait(WATCH_INTERVAL_S):
+            notes["free"] = min(notes["free"], count_free_bytes())
             for worker in [child for node in nodes for child in node.children(recursive=True)]:
                 try:
                     notes["peak"] = max(notes["peak"], worker.memory_info().rss)
@@ -108,7 +113,7 @@ def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) ->
                 except (psutil.NoSuchProcess, psutil.AccessDenied):
                     continue  # it has just ended
             if not notes["killed"] and sum(read.values()) > kill_after_bytes:
-                os.kill(nodes.pop().pid, signal.SIGKILL)
+                kill_with_disk(nodes.pop())
                 notes["killed"] = 1
         notes["watcher bytes"] = count_bytes("thread-self")
 
@@ -121,6 +126,17 @@ def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) ->
         watcher.join()
 
 
+def kill_with_disk(node: psutil.Process) -> None:
+    """Kill a node and delete its data, as if its machine were lost."""
+    (lock,) = {file.path for file in node.open_files() if Path(file.path).name == LOCK_NAME}
+    node.kill()
+    shutil.rmtree(Path(lock).parent, ignore_errors=True)
+
+
+def count_free_bytes() -> int:
+    return shutil.disk_usage(tempfile.gettempdir()).free
+
+
 def count_bytes(who: str) -> int:
     """Return what this process or thread has read and written."""
     lines = Path(f"/proc/{who}/io").read_text().splitlines()
@@ -130,7 +146,8 @@ def count_bytes(who: str) -> int:
 def measure_job(
     name: str, tables: LargeTables, flags: argparse.Namespace, env: Mapping[str, str]
 ) -> list[str]:
-    size_bytes, notes = flags.gigabytes * 1e9, {"peak": 0, "killed": 0}
+    size_bytes, free_bytes = flags.gigabytes * 1e9, count_free_bytes()
+    notes = {"peak": 0, "killed": 0, "free": free_bytes}
     kill_after_bytes = float("inf") if flags.no_kill else 1.8 * size_bytes  # during the shuffle
     with (
         local_ring.running_ring(env, flags.nodes, "--slots", "1"),
@@ -149,6 +166,7 @@ def measure_job(
         f"{own_bytes / size_bytes:.2%}",
         f"{report.shuffled_bytes / size_bytes:.2f}",
         f"{report.replicated_bytes / size_bytes:.2f}",
+        f"{(free_bytes - notes['free']) / size_bytes:.2f}",
         f"{report.cpu_s / size_bytes * 1e9:.1f} ms",
         f"{notes['peak'] >> 20} MiB",
         "yes" if notes["killed"] else "no",
@@ -168,9 +186,19 @@ def main() -> None:
     )
     with measure.isolated_environment() as env, tempfile.TemporaryDirectory() as folder:
         os.environ["MAP_REDUCE_CLUSTER_FILE"] = env["MAP_REDUCE_CLUSTER_FILE"]
-        tables = write_tables(Path(folder), flags.gigabytes, flags.row_bytes)
+        tables = write_tables(Path(folder), flags.gigabytes, flags.row_bytes, "join" in flags.jobs)
         rows = [measure_job(name, tables, flags, env) for name in flags.jobs]
-    head = ("job", "seconds", "script", "shuffled", "copied", "processor", "worker", "node killed")
+    head = (
+        "job",
+        "seconds",
+        "script",
+        "shuffled",
+        "copied",
+        "disk",
+        "processor",
+        "worker",
+        "killed",
+    )
     measure.print_table(head, rows)
 
 
