@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -183,7 +184,7 @@ def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def create(self: LocalHadoop, path: str, **options: Any) -> Any:
-        self.create_dir(path.rpartition("/")[0])  # as Hadoop does
+        os.makedirs(self.folder + path.rpartition("/")[0], exist_ok=True)  # as Hadoop does
         return self._files.open_output_stream(path, **options)
 
     connections.disconnect()
