@@ -29,6 +29,9 @@ FIRST_CHECK_S = 0.02
 STUCK_S = 0.1
 """A record that takes longer is heavy, even after many light ones."""
 
+HEAVY_RECORD_BATCH_S = 0.25
+"""The least patience with a record batch of a table, which is one record with thousands of rows."""
+
 REST_S_MIN = 0.05
 """Less work than this is not worth giving to another worker."""
 
@@ -106,6 +109,11 @@ def should_give_back(
     if current_record_s >= STUCK_S:
         record_s = max(record_s, current_record_s)
     return record_s > patience_s and left * record_s >= REST_S_MIN
+
+
+def _is_record_batch(batch: Batch) -> bool:
+    values = batch.values
+    return type(values) is list and len(values) == 1 and type(values[0]).__name__ == "RecordBatch"
 
 
 class RecordWindow:
@@ -330,6 +338,8 @@ class RecordWindow:
                 now_s - self._last_check[1],
             )
             patience_s = self._patience_s
+            if _is_record_batch(part.batch):
+                patience_s = max(patience_s, HEAVY_RECORD_BATCH_S)
             is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
             if is_preempted and is_cheap and math.isfinite(patience_s):
                 patience_s = 0.0

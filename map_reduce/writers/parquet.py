@@ -7,7 +7,8 @@ all files of a folder get the same columns, as readers expect.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -18,6 +19,9 @@ from map_reduce.writers.arrow_table import build_table, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
 """Rows in a group, which are read together, if the file has enough."""
+
+DISTINCT_SHARE_MAX = 0.9
+"""A column gets no dictionary if this share of the values in a group are different."""
 
 
 def write_parquet(
@@ -161,13 +165,34 @@ def _schema_error(name: str, error: Exception) -> OutputError:
     )
 
 
-def _open_writer(path: Path, schema: Any) -> Any:
+def _dictionary_columns(group: Sequence[Any]) -> list[str] | bool:
+    """Return the columns that repeat values in the tables of a file's first group; True for all.
+
+    For other columns, a dictionary in each group takes most of the time, and makes the file larger.
+    """
+    import pyarrow as pa
+
+    if sum(map(len, group)) < GROUP_ROWS_MIN:
+        return True
+    table = pa.concat_tables(group)
+    if any(
+        kind.num_fields or isinstance(kind, pa.BaseExtensionType) for kind in table.schema.types
+    ):
+        return True  # Parquet has other names for their parts
+    try:
+        counts = zip(table.column_names, (len(one.unique()) for one in table.columns), strict=True)
+        return [name for name, count in counts if count < DISTINCT_SHARE_MAX * len(table)]
+    except pa.ArrowException:  # it cannot count the values of every type
+        return True
+
+
+def _open_writer(path: Path, schema: Any, dictionaries: list[str] | bool) -> Any:
     """Open a Parquet file. Raises OutputError if Parquet lacks the type of a column."""
     import pyarrow as pa
     from pyarrow import parquet
 
     try:
-        return parquet.ParquetWriter(path, schema)
+        return parquet.ParquetWriter(path, schema, use_dictionary=dictionaries)
     except pa.ArrowNotImplementedError as error:
         for field in schema:
             try:
@@ -184,18 +209,27 @@ def _write(
     incomplete."""
     import pyarrow as pa
 
-    with _open_writer(path, schema.with_metadata(metadata) if metadata else schema) as file:
-        pending: list[Any] = []
-        for table in tables:
-            if table.schema != schema:
+    stored, file = schema.with_metadata(metadata) if metadata else schema, None
+    with ExitStack() as opened:
+        for group in _in_groups(tables):
+            if any(table.schema != schema for table in group):
                 return False
-            pending.append(table)
-            if sum(table.num_rows for table in pending) >= GROUP_ROWS_MIN:
-                file.write_table(pa.concat_tables(pending))
-                pending.clear()
-        if pending:
-            file.write_table(pa.concat_tables(pending))
+            if file is None:
+                file = opened.enter_context(_open_writer(path, stored, _dictionary_columns(group)))
+            if group:
+                file.write_table(pa.concat_tables(group))
     return True
+
+
+def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
+    """Yield the tables of each row group. The last list can be short or empty."""
+    group: list[Any] = []
+    for table in tables:
+        group.append(table)
+        if sum(map(len, group)) >= GROUP_ROWS_MIN:
+            yield group
+            group.clear()
+    yield group
 
 
 def _cast_table(table: Any, schema: Any) -> Any:

@@ -352,6 +352,16 @@ def test_light_records_that_give_a_float_late_are_mapped_again() -> None:
     assert outcome.tally.counters == (("records", 1000),)
 
 
+@pytest.mark.parametrize(("seconds", "is_given_back"), [(0.05, False), (5.0, True)])
+def test_a_record_batch_may_take_longer_than_a_row(seconds, is_given_back, monkeypatch) -> None:
+    rows = pytest.importorskip("pyarrow").record_batch({"n": [1, 2]})
+    monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    window = RecordWindow(patience_s=0.001, size_bytes=100)
+    part = next(window.parts(iter([Batch([0], [0], [rows], 10)])))
+    assert window.enter(part, RemainingRecords(iter([])))
+    assert (window.give_back(seconds) is not None) == is_given_back
+
+
 def test_nothing_is_given_back_while_more_is_read() -> None:
     """Others would have to read it, too, from the beginning."""
     window = RecordWindow(patience_s=0.0, size_bytes=100)
