@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from map_reduce.errors import ConfigError, InputTypeError
@@ -65,7 +65,7 @@ class _RedactedPaths(tuple[str, ...]):
         return repr(tuple(redact_argument(os.fsdecode(path)) for path in self))
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class Files(Generic[_Key, _Record]):
     """Text files as input: ``map(line_number, line)``, numbered from 0 in each file.
 
@@ -114,12 +114,25 @@ class Files(Generic[_Key, _Record]):
             raise ConfigError(f"members is {members!r}; it is a pattern, such as '*.csv'")
         object.__setattr__(self, "members", members)
 
+    def __repr__(self) -> str:
+        """Fields with ``repr=False`` are shown if they are set, but credentials never are."""
+        values = {
+            one.name: getattr(self, one.name)
+            for one in fields(self)
+            if (one.repr or getattr(self, one.name))
+            and not one.name.startswith(("_", "storage_options"))
+        }
+        if isinstance(values.get("types"), tuple):
+            values["types"] = dict(values["types"])
+        arguments = ", ".join(f"{name}={value!r}" for name, value in values.items())
+        return f"{type(self).__qualname__}({arguments})"
+
     def _rows(self) -> dict[str, Any]:
         """What the records are: fields of ``Rows``, in ``messages/splits.py``."""
         return {}
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class Csv(Files[int, _Record]):
     """CSV and TSV files as input: ``map(line_number, row)``.
 
@@ -303,7 +316,7 @@ def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
     return names
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class JsonLines(Files[int, Any]):
     """Files with a JSON value in each line as input: ``map(line_number, value)``.
 
@@ -315,7 +328,7 @@ class JsonLines(Files[int, Any]):
         return {"kind": "json"}
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class JsonArray(Files[int, Any]):
     """Files with one JSON array each as input: ``map(index, item)``.
 
@@ -353,7 +366,7 @@ class JsonArray(Files[int, Any]):
         return {"kind": "array", "part": self.array or ""}
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class Excel(Files[int, dict[str, Any]]):
     """A sheet of Excel workbooks (``.xlsx``) as input: ``map(row_number, row)``. A row is a dict.
 
@@ -404,7 +417,7 @@ class Excel(Files[int, dict[str, Any]]):
         return {"kind": "workbook", "part": part, "columns": self.header, "skip": skip}
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class TableOfAnyKind(Files[int, Any]):
     """CSV or JSON in a pipe, whose kind is recognised while it is read."""
 
@@ -412,7 +425,7 @@ class TableOfAnyKind(Files[int, Any]):
         return {"kind": "detected"}
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class TextRecords(Files[int, str]):
     """Text with records of several lines as input: ``map(line_number, record)``.
 
@@ -493,7 +506,7 @@ def _pattern(begin: object) -> str:
     return f"(?{flags}){compiled.pattern}" if flags else str(compiled.pattern)
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class WholeFiles(Files[str, _Record]):
     """Files as records: ``map(path, text)``, or ``map(path, data)`` with ``binary=True``.
 
@@ -553,7 +566,7 @@ class WholeFiles(Files[str, _Record]):
         return {"kind": "bytes" if self.binary else "whole"}
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True, init=False, repr=False)
 class Parquet(Files[int, Any]):
     """Parquet, Arrow and Feather files as input: ``map(row_number, row)``. A row is a dict.
 

@@ -114,6 +114,12 @@ def format_value(value: Any) -> str:
     return errors.shown(value, RECORD_CHARACTERS_MAX)
 
 
+def describe_key(key: Any) -> str:
+    """Name a group, such as "key 'x'". The key of an ``aggregate`` without ``by`` is empty."""
+    is_empty = type(key) is tuple and not key
+    return "the group without a key" if is_empty else f"key {format_value(key)}"
+
+
 def sanitize_text(text: str) -> str:
     """Remove secrets, and replace lone surrogates, which occur in names that are not UTF-8."""
     return redact(text).encode("utf-8", "backslashreplace").decode()

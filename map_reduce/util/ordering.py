@@ -156,6 +156,8 @@ def _is_less(one: Any, other: Any) -> bool:
         return not is_nan(one) and is_nan(other)
     try:
         return bool(one < other) or (is_nan(other) and not is_nan(one))
+    except IncomparableError:
+        raise  # one of them is a wrapper, which has named the values themselves
     except TypeError as error:
         raise _incomparable(one, other) from error
     except ValueError as error:

@@ -76,6 +76,7 @@ def test_keys_without_an_order_are_named_with_their_step(read, keys):
     with pytest.raises(BadKeyError, match=r"(?s)cannot be sorted.*in step 1, sort\(\) at ") as info:
         read(keys).sort().collect()
     assert "sort=True" not in str(info.value)
+    assert "PositionedKey" not in str(info.value)
     with pytest.raises(BadKeyError, match=r"(?s)cannot be compared.*in top\(1\) at "):
         read(keys).top(1)
 

@@ -212,3 +212,10 @@ def test_commands_and_scripts_leave_no_secret_behind(web: WebServer, tmp_path: P
     for data in stored:
         pickles = map(base64.b64decode, re.findall(rb'"(gA[\w+/]+=*)"', data))
         assert not any(HIDDEN.encode() in part for part in (data, *pickles))
+
+
+def test_the_repr_of_files_has_their_arguments_but_no_credentials() -> None:
+    table = Csv("a", types={"n": int}, missing=["-"], columns=["n"], storage_options={"k": HIDDEN})
+    assert repr(table).endswith("types={'n': <class 'int'>}, missing=('-',), columns=('n',))")
+    assert HIDDEN not in repr(table)
+    assert repr(Csv("a")).endswith("quotes=True, decimal=None)")

@@ -12,7 +12,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Any, Literal, TypeVar, get_args, overload
+from typing import Any, Literal, Protocol, TypeVar, get_args, overload
 
 from msgspec.structs import replace
 
@@ -52,6 +52,16 @@ FigureOf = ReducerOrDict | tuple[ValueOf[U], ReducerOrDict]
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
+
+
+class _Frame(Protocol):
+    """A frame of pandas, Polars or Arrow. It gives its rows, whatever its ``__iter__`` yields."""
+
+    @property
+    def columns(self) -> Any: ...
+
+    @property
+    def shape(self) -> Any: ...
 
 
 LIST_ITEMS, FRAME_ROWS = 1000, 10_000
@@ -169,6 +179,16 @@ class Pipeline(Actions[T_co]):
     @overload
     def flat_map(
         self,
+        function: Callable[[T_co], _Frame | Coroutine[Any, Any, _Frame]],
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]: ...
+
+    @overload
+    def flat_map(
+        self,
         function: Callable[[T_co], Iterable[U] | AsyncItems[U]],
         *,
         concurrency: int | None = None,
@@ -205,6 +225,18 @@ class Pipeline(Actions[T_co]):
         if maps.is_ready_made(function):
             return self._apply(name, plan.ApplyReadyMade(function))
         return self._apply(name, plan.FlatMapItems(function))
+
+    @overload
+    def map_batches(
+        self,
+        function: Callable[[list[T_co]], _Frame | Coroutine[Any, Any, _Frame]],
+        size: int | None = None,
+        *,
+        format: None = None,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Pipeline[Any]: ...
 
     @overload
     def map_batches(

@@ -18,6 +18,18 @@ from map_reduce import (
 )
 
 server = ServerInterface()
+
+
+class Frame:
+    """As in pandas, it iterates over the names of its columns."""
+
+    def __init__(self, data: object) -> None:
+        self.columns, self.shape = ["a"], (1, 1)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.columns)
+
+
 Row = dict[str, Any]
 
 
@@ -52,6 +64,8 @@ def flow(texts: Pipeline[str]) -> None:
 
 
 def ready_made_maps(texts: Pipeline[str], rows: Pipeline[Row]) -> None:
+    assert_type(texts.flat_map(Frame), Pipeline[Any])
+    assert_type(texts.map_batches(Frame), Pipeline[Any])
     assert_type(texts.flat_map(maps.words), Pipeline[tuple[str, int]])
     assert_type(texts.flat_map(maps.matches("a")), Pipeline[tuple[str, int]])
     assert_type(rows.flat_map(maps.fields("city")), Pipeline[tuple[Any, Any]])

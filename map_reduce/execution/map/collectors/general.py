@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.errors import CombineError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.error_text import describe_key
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.map.collectors.contract import (
     AddIterator,
@@ -109,7 +109,7 @@ class GroupCollector:
 
 def _combiner_failure(key: Any, error: BaseException) -> UserCodeFailure:
     """Describe an error of the combiner. Its values come from many records, so none is named."""
-    where = f"key {format_value(key)}"
+    where = describe_key(key)
     location = RecordLocation("combine", -1, where, "")
     return UserCodeFailure(
         CombineError, f"in combine, for {where}", original=error, location=location
