@@ -54,7 +54,7 @@ AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
 
 
-class _Frame(Protocol):
+class _AnyFrame(Protocol):
     """A frame of pandas, Polars or Arrow. It gives its rows, whatever its ``__iter__`` yields."""
 
     @property
@@ -179,7 +179,7 @@ class Pipeline(Actions[T_co]):
     @overload
     def flat_map(
         self,
-        function: Callable[[T_co], _Frame | Coroutine[Any, Any, _Frame]],
+        function: Callable[[T_co], _AnyFrame | Coroutine[Any, Any, _AnyFrame]],
         *,
         concurrency: int | None = None,
         rate: str | None = None,
@@ -229,7 +229,7 @@ class Pipeline(Actions[T_co]):
     @overload
     def map_batches(
         self,
-        function: Callable[[list[T_co]], _Frame | Coroutine[Any, Any, _Frame]],
+        function: Callable[[list[T_co]], _AnyFrame | Coroutine[Any, Any, _AnyFrame]],
         size: int | None = None,
         *,
         format: None = None,
