@@ -18,7 +18,7 @@ from typing import Any
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.batching import as_list
 from map_reduce.reducers.number_types import NOT_ADDABLE, is_narrow_float, python_number
-from map_reduce.reducers.ready_made import Reducer
+from map_reduce.reducers.ready_made import Reducer, of_key
 from map_reduce.util.ordering import is_missing, is_nan, less
 
 _NUMBERS = frozenset((int, bool, float))
@@ -71,7 +71,7 @@ class Quantile(Reducer):
             ordered.sort(key=python_number if has_numpy else None)
         except (TypeError, ValueError) as error:  # comparing arrays raises ValueError
             raise TypeError(
-                f"{self!r}: the values of key {shown(key)}, such as {shown(values[0])}, cannot be "
+                f"{self!r}: the values{of_key(key)}, such as {shown(values[0])}, cannot be "
                 f"sorted: {error}"
             ) from error
         return ordered

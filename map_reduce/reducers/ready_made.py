@@ -129,9 +129,14 @@ class Reducer:
     def wrong(self, key: Any, value: Any, what: str) -> TypeError:
         """Return the error for a value that the reducer cannot use."""
         return TypeError(
-            f"{self!r}: the value {shown(value)} of key {shown(key)}, of type "
+            f"{self!r}: the value {shown(value)}{of_key(key)}, of type "
             f"{type(value).__name__}, {what}"
         )
+
+
+def of_key(key: Any) -> str:
+    """Return the words that name a key; none for the empty one of ``aggregate`` without ``by``."""
+    return "" if type(key) is tuple and not key else f" of key {shown(key)}"
 
 
 def _flatten(values: Iterable[Any]) -> list[Any]:
@@ -439,7 +444,7 @@ class _Extreme(Reducer):
                 values = list(map(self._choose, in_batches(values)))
             return self._choose(values)
         except IncomparableError as error:
-            raise TypeError(f"{self!r}: of key {shown(key)}, {error}") from error
+            raise TypeError(f"{self!r}: among the values{of_key(key)}, {error}") from error
 
     def _choose(self, values: list[Any]) -> Any:
         return call_with_sort_key(lambda ranked: self._extreme(values, key=ranked), values)
@@ -510,7 +515,7 @@ class _Top(Reducer):
         try:
             return in_order(flat, self.key, descending=self.name == "top")[: self.k]
         except IncomparableError as error:
-            raise TypeError(f"{self!r}: of key {shown(key)}, {error}") from error
+            raise TypeError(f"{self!r}: among the values{of_key(key)}, {error}") from error
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return _TopPart(self(key, values))

@@ -201,7 +201,11 @@ def test_counting_takes_pairs_that_are_lists_and_values_that_do_not_pickle():
         (reducers.sum, [1, "2"], "the value '2' of key 'k', of type str, cannot be added up"),
         (reducers.mean, [[1], [2]], r"reducers.mean: the value \[1\] of key 'k', of type list"),
         (reducers.sum, [0.5, Decimal(1)], "'k', of type Decimal, cannot be added to float"),
-        (reducers.min, [2, "b"], "reducers.min: of key 'k', .* cannot be compared"),
+        (
+            reducers.min,
+            [2, "b"],
+            "reducers.min: among the values of key 'k', .* cannot be compared",
+        ),
         (reducers.max, [None, 1], "reducers.max: the value None of key 'k'.* cannot be ordered"),
         (
             reducers.top(1),

@@ -313,3 +313,10 @@ def test_steps_for_rows_read_a_table_without_naming_a_column(read, table, tmp_pa
     for text in ("one\ntwo\nthree\n", "Well, it is late.\nGo home now.\nYes, yes, I will.\n"):
         (tmp_path / "lines.txt").write_text(text)
         assert read(tmp_path / "lines.txt").aggregate(n=reducers.count).collect() == [{"n": 3}]
+
+
+@pytest.mark.parametrize("reducer", [reducers.sum, reducers.max, reducers.median])
+def test_an_error_of_a_total_names_no_key(read, reducer):
+    with pytest.raises(ReduceError, match="at the group without a key") as info:
+        read([{"a": "x"}, {"a": 1}]).aggregate(total=("a", reducer)).collect()
+    assert "key ()" not in str(info.value)

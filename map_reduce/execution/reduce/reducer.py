@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import ReduceError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.error_text import describe_key
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
 from map_reduce.execution.lifecycle import begin_task
@@ -192,7 +192,7 @@ class ReducePhase:
             self.keys,
             len(keys),
             remaining,
-            lambda index: f"key {format_value(keys[index])}",
+            lambda index: describe_key(keys[index]),
             bytes_before,
             bytes_after,
             time.monotonic(),

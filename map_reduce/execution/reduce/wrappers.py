@@ -14,7 +14,7 @@ from typing import Any
 from map_reduce.errors import ReduceError
 from map_reduce.execution.bad_record_file import TaskInput
 from map_reduce.execution.bad_records import BadRecordFilter
-from map_reduce.execution.error_text import format_value, sanitize_text
+from map_reduce.execution.error_text import describe_key, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
@@ -66,7 +66,7 @@ class TracingReduce:
         position = key_position(key)
         if type(key) not in PLAIN:  # its repr is user code, which can crash too
             self._note("reduce", position, f"key number {self._tracker.records - 1}", "")
-        self._note("reduce", position, f"key {format_value(key)}", "")
+        self._note("reduce", position, describe_key(key), "")
         return self._function(key, values)
 
 
@@ -135,7 +135,7 @@ def reduce_failure(
     step: StepLabel | None = None,
 ) -> UserCodeFailure:
     """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
-    where = f"key {format_value(key)}"
+    where = describe_key(key)
     call: tuple[Any, Any] | None = None if values is None else (key, values)
     hint = ""
     items: tuple[Any, ...] = ()
@@ -167,5 +167,5 @@ def key_position(key: Any) -> int:
 def _is_same_key(known: Suspect, key: Any) -> bool:
     """Return whether this is the suspect's key, and not another with the same hash. That can only
     be checked if the key's text is the same in every process."""
-    where = sanitize_text(f"key {format_value(key)}")
+    where = sanitize_text(describe_key(key))
     return not are_plain([key]) or f"{known.bad.where}, in ".startswith(f"{where}, in ")
