@@ -51,7 +51,8 @@ def csv_row_formatter(
                 return row + "\n"
         for at, text in enumerate(texts):
             if needs_quotes(text):
-                texts[at] = '"' + text.replace('"', '""') + '"'
+                doubled = str.replace(text, '"', '""')  # a subclass can escape, as Markup does
+                texts[at] = f'"{doubled}"'
         return ",".join(texts) + "\n"
 
     return format_row

@@ -22,3 +22,11 @@ def test_cells_are_quoted_as_by_the_csv_module(also_quoted: str, quoting: int) -
         file = io.StringIO(newline="")
         csv.writer(file, lineterminator=end, quoting=quoting).writerow(cells)
         assert format_row(cells) == file.getvalue().removesuffix(end) + "\n"
+
+
+def test_the_methods_of_a_subclass_of_str_change_no_cell() -> None:
+    class Markup(str):
+        def replace(self, *arguments):
+            return self
+
+    assert csv_row_formatter()([Markup('<a href="b">'), "c"]) == '"<a href=""b"">",c\n'
