@@ -46,6 +46,10 @@ class _DictReducer(Reducer):
     def __reduce__(self) -> Any:
         return _DictReducer, (self.parts,)
 
+    @property
+    def has_user_code(self) -> bool:
+        return any(not isinstance(one, Reducer) or one.has_user_code for one in self.parts.values())
+
     def __call__(self, key: object, values: Iterable[Any]) -> dict[Any, Any]:
         values = as_list(values)
         results = {}

@@ -127,6 +127,11 @@ class FiguresReducer(Reducer):
         reducers = (figure.reducer for figure in self.figures)
         return any(not isinstance(one, Reducer) or one.calls_functions for one in reducers)
 
+    @property
+    def has_user_code(self) -> bool:
+        reducers = (figure.reducer for figure in self.figures)
+        return any(not isinstance(one, Reducer) or one.has_user_code for one in reducers)
+
     def __call__(self, key: object, values: Any) -> dict[str, Any]:
         has_only_rows = type(values) is list and kinds_of(values) == _ROWS
         results: dict[str, Any] = {}
@@ -154,8 +159,7 @@ class FiguresReducer(Reducer):
     def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
         """Return what a call for each key would, but figure by figure, which is much quicker for
         small groups. None if that could run code of the user, or if the calls have more to say."""
-        has_keys = any(getattr(figure.reducer, "key", None) for figure in self.figures)
-        if self.calls_functions or has_keys or any(left > 0 for left in self._unchecked):
+        if self.calls_functions or self.has_user_code or any(left > 0 for left in self._unchecked):
             return None
         if kinds_of(groups) != {list}:  # some are on disk
             return None

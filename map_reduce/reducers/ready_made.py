@@ -102,6 +102,11 @@ class Reducer:
         """Whether its last call for a key can call a reduce function of the user."""
         return not self.combines
 
+    @property
+    def has_user_code(self) -> bool:
+        """Whether a call can run any code of the user, such as a key function or a subclass."""
+        return not type(self).__module__.startswith(f"{__package__}.")
+
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         """The result for a key.
 
@@ -495,6 +500,10 @@ class _Top(Reducer):
 
     def __reduce__(self) -> Any:
         return _Top, (self.name, self.k, self.key)
+
+    @property
+    def has_user_code(self) -> bool:
+        return self.key is not None
 
     def __call__(self, key: object, values: Iterable[Any]) -> list[Any]:
         if self.key is None and _has_natural_order(values):

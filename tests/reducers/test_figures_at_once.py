@@ -42,7 +42,14 @@ def test_usual_groups_are_reduced_at_once():
 
 def test_functions_of_the_user_and_errors_are_left_to_single_calls():
     calls = []
-    for figure in (lambda key, values: calls.append(key), reducers.top(1, key=calls.append)):
+
+    class Own(reducers.Reducer):
+        def __call__(self, key, values):
+            calls.append(key)
+
+    top = reducers.top(1, key=calls.append)
+    nested = reducers.as_reducer({"best": {"one": top}})
+    for figure in (lambda key, values: calls.append(key), top, nested, Own("own")):
         assert make_reducer(figure).reduce_at_once(["a"], [[(1,), (2,)]]) is None
     assert not calls
     assert make_reducer(reducers.sum).reduce_at_once(["a"], [[("text",)]]) is None
