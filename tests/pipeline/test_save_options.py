@@ -101,6 +101,15 @@ def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
     assert path.exists()
 
 
+def test_an_unfinished_file_of_another_program_is_no_sign_of_an_interrupted_save(server, tmp_path):
+    (out := tmp_path / "out").mkdir()
+    for name in ("part-00000.csv", ".notes.txt.unfinished"):
+        (out / name).write_text("mine")
+    with pytest.raises(OutputError, match="is not empty"):
+        server.read([1]).save(out)
+    assert [path.read_text() for path in out.iterdir()] == ["mine", "mine"]
+
+
 @pytest.fixture(params=["attributes", "note"])
 def either_mark(request, monkeypatch):
     if request.param == "note":

@@ -56,7 +56,7 @@ class FolderDestination:
             if MANIFEST in names:
                 with self._locked_manifest() as manifest:
                     self._clean_up(manifest)
-            elif self._mode == "error" and (hidden := [*filter(is_unfinished, names)]):
+            elif self._mode == "error" and (hidden := [*filter(_is_unfinished_part, names)]):
                 self._delete([*filter(PART.fullmatch, names), *hidden])  # of an early release
             self.earlier = find_earlier(self, list_partitioned(self._path), self._mode)
             if self._mode == "overwrite":
@@ -193,3 +193,7 @@ class FolderDestination:
             yield
         except OSError as error:
             raise OutputError(f"cannot save results in {self}: {error.strerror}") from error
+
+
+def _is_unfinished_part(name: str) -> bool:
+    return is_unfinished(name) and bool(PART.fullmatch(name[1:].removesuffix(".unfinished")))
