@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 from collections import defaultdict
@@ -561,3 +562,18 @@ def test_ranges_are_answered_one_after_another():
     missing = GetRanges("job/map/", (("0", 0, 1), ("2", 0, 1)))
     assert read_ranges(store, missing) == NoBlock("job/map/2")
     assert read_ranges(store, GetRanges("", (("job/map/0", 91, 10),))) == NoBlock("job/map/0")
+
+
+def test_a_job_can_end_while_its_side_inputs_are_deleted(tmp_path, monkeypatch):
+    fetcher = NodeInputFetcher(None, None, None, None, tmp_path, None, lambda: 0.0)
+    (folder := fetcher._job_folder("job")).mkdir(parents=True)
+    scandir = os.scandir
+
+    def scan_too_late(path):
+        folder.rmdir()
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", scan_too_late)
+        fetcher.forget_stages("job", [1])
+    assert not folder.exists()

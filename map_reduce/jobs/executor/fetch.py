@@ -165,9 +165,13 @@ class NodeInputFetcher:
 
     def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
         """Delete the side inputs that were fetched from these stages."""
-        for stage in stages:
-            for path in self._job_folder(job_id).glob(f"side-{stage}-*"):
-                path.unlink(missing_ok=True)
+        folder, prefixes = self._job_folder(job_id), tuple(f"side-{stage}-" for stage in stages)
+        try:
+            paths = [Path(entry) for entry in os.scandir(folder) if entry.name.startswith(prefixes)]
+        except FileNotFoundError:  # nothing was fetched, or the job has just ended
+            return
+        for path in paths:
+            path.unlink(missing_ok=True)
 
     def _make_folder(self, order: StartAttempt) -> Path:
         self._attempts_with_folder.add(order.attempt)
