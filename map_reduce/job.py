@@ -122,7 +122,7 @@ class Options(msgspec.Struct, frozen=True):
         on_bad_record: "fail", the default; or how many bad records can be left out of the result:
             ``Skip(up_to=10)`` or "skip:10", ``Skip(share=0.01)`` or "skip:1%"; "skip" for all.
         timeout_s: seconds that one record or key can take; by default ``MR_MAX_TASK_TIMEOUT`` of
-            the cluster.
+            the cluster. ``math.inf``: no limit.
         memory_mb_max: MiB that a worker process can use. If a node has a lower limit, that holds.
         backups: whether slow tasks are started a second time on another node; by default
             ``MR_BACKUPS`` of the cluster.
@@ -180,12 +180,12 @@ class Options(msgspec.Struct, frozen=True):
         if isinstance(self.on_bad_record, str):
             force_setattr(self, "on_bad_record", Skip.parse(self.on_bad_record) or "fail")
         timeout_s, memory_mb = self.timeout_s, self.memory_mb_max
-        if timeout_s is not None and not (
+        if timeout_s not in (None, math.inf) and not (
             _is_number(timeout_s) and TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX
         ):
             raise ConfigError(
                 f"timeout_s is {timeout_s!r}; it is a number of seconds, at least "
-                f"{TIMEOUT_S_MIN:g} and at most {TIMEOUT_S_MAX:g}"
+                f"{TIMEOUT_S_MIN:g} and at most {TIMEOUT_S_MAX:g}; or math.inf for no limit"
             )
         if memory_mb is not None and not (
             type(memory_mb) is int and MEMORY_MB_MIN <= memory_mb <= MEMORY_MB_MAX

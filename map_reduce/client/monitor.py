@@ -21,7 +21,7 @@ from map_reduce.client.progress import JobProgress, JobTimer
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ClusterError, JobError, JobLostError, JobTimeoutError
-from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus
+from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, FeedJob, JobStatus, StreamPosition
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.session.cluster import Session
 
@@ -81,12 +81,20 @@ class JobMonitor:
         """Whether the job was still running at the last request."""
         return self._final_status is None and not self.is_released
 
-    def status(self, first_part: int = 0, *, tally: bool = False, hold_s: float = 0.0) -> JobStatus:
+    def status(
+        self,
+        first_part: int = 0,
+        *,
+        tally: bool = False,
+        hold_s: float = 0.0,
+        position: StreamPosition | None = None,
+    ) -> JobStatus:
         """Return the job's status. If the job still runs, the answer can take up to ``hold_s``.
 
-        The final status, with the first parts of the results, is fetched only once.
+        The final status, with the first parts of the results, is fetched only once. With a
+        ``position``, the status has the parts that are ready after it.
         """
-        if self._final_status is not None and not first_part:
+        if self._final_status is not None and not first_part and position is None:
             return self._final_status
         if self.is_released:
             raise JobError(f"job {self._job_id} was released before its end")
@@ -94,7 +102,7 @@ class JobMonitor:
             self._session.check_usable()
         except ClusterError as error:
             raise JobLostError(f"job {self._job_id} cannot be watched: {error}") from error
-        status = self._poller.status(first_part, tally, hold_s=hold_s)
+        status = self._poller.status(first_part, tally, hold_s=hold_s, position=position)
         ended = status.progress.phase in ENDED
         self.timer.record_reply(ended, self._poller.asked_s, time.monotonic())
         if ended and not first_part:
@@ -107,6 +115,14 @@ class JobMonitor:
         if self._final_status is None:
             self._session.check_usable()
             self._poller.send(CancelJob(self._job_id))
+
+    def feed(self, message: FeedJob) -> bool:
+        """Add splits to an open job. Returns whether its master is known to have them."""
+        try:
+            return self._poller.send(message)
+        except ClusterError as error:  # the next wait shows whether this lasts
+            log.info("job %s: its input was not delivered: %s", self._job_id, error)
+            return False
 
     def release(self) -> None:
         """Ask the cluster to delete the job. If that fails, the job expires later by itself."""
@@ -126,7 +142,24 @@ class JobMonitor:
     def wait(
         self, start_s: float, timeout_s: float | None, stop: threading.Event | None = None
     ) -> JobStatus:
-        """Return the status at the end of the job, and show its progress meanwhile.
+        """Return the status at the end of the job, and show its progress meanwhile. Raises as
+        :meth:`wait_for_news`."""
+        with self.new_bar() as bar:
+            return self.wait_for_news(start_s, timeout_s, bar, stop=stop)
+
+    def new_bar(self) -> ProgressBar:
+        return ProgressBar(self._name, self._show_progress)
+
+    def wait_for_news(
+        self,
+        start_s: float,
+        timeout_s: float | None,
+        bar: ProgressBar,
+        *,
+        stop: threading.Event | None = None,
+        position: StreamPosition | None = None,
+    ) -> JobStatus:
+        """Return the status when the job has ended, or its stream is beyond ``position``.
 
         Raises:
             JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``, or when
@@ -136,17 +169,16 @@ class JobMonitor:
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         lost_since_s: float | None = None  # since when no node has answered
         blocked_since_s: float | None = None  # since when the job waits for nodes
-        bar = ProgressBar(self._name, self._show_progress)
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
-        with bar, self._session.hearing(self._job_id) as waiter:
+        with self._session.hearing(self._job_id) as waiter:
             while True:
                 now_s = time.monotonic()
                 hold_s_max = min(round_s_max, self._session.hold_s_max(now_s - start_s))
                 hold_s = waiter.listen(min(hold_s_max, deadline_s - now_s))
                 silences = self._session.peers.silences
                 try:
-                    status = self.status(hold_s=hold_s)
+                    status = self.status(hold_s=hold_s, position=position)
                 except (ClusterError, JobLostError) as error:
                     now_s = time.monotonic()
                     lost_since_s = lost_since_s or now_s
@@ -162,6 +194,9 @@ class JobMonitor:
                 else:
                     lost_since_s = None
                     if status.progress.phase in ENDED:
+                        return status
+                    if position is not None and _is_beyond(status, position):
+                        bar.show(JobProgress.of(status.progress))
                         return status
                     if not status.waiting_for:
                         blocked_since_s = None
@@ -210,3 +245,7 @@ class JobMonitor:
         while self._inputs:
             with contextlib.suppress(IndexError):  # another thread does the same
                 self._inputs.pop().let_go()
+
+
+def _is_beyond(status: JobStatus, position: StreamPosition) -> bool:
+    return status.epoch > position.epoch or (status.epoch == position.epoch and bool(status.ready))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -10,6 +11,8 @@ from map_reduce.client.progress import JobProgress, format_calls, format_positio
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
+
+REDRAW_S_MIN = 0.05
 
 
 class ProgressBar:
@@ -26,6 +29,7 @@ class ProgressBar:
         by_default = self._display is not None or (out is not None and out.isatty())
         self._shown = out is not None and (by_default if shown is None else shown)
         self._bar: Any = None
+        self._drawn_s = 0.0
 
     @property
     def is_shown(self) -> bool:
@@ -39,6 +43,9 @@ class ProgressBar:
     def show(self, progress: JobProgress) -> None:
         if self._bar is None and not self.is_due(progress.elapsed_s):
             return
+        if (now_s := time.monotonic()) - self._drawn_s < REDRAW_S_MIN:
+            return
+        self._drawn_s = now_s
         if self._display is not None:
             self._bar = self._bar or NotebookBar(self._name, self._display)
             self._bar.show(progress)
@@ -58,6 +65,11 @@ class ProgressBar:
         bar.set_postfix_str(_format_details(progress), refresh=False)
         bar.n = max(bar.n, round(progress.fraction * 100))
         bar.refresh()
+
+    def make_room(self) -> None:
+        """Erase the bar from the terminal until it is shown again, since the script may print."""
+        if self._bar is not None and self._display is None:
+            self._bar.clear()
 
     def print_line(self, text: str) -> None:
         """Print a line that stays when the bar is removed."""

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from map_reduce import job as job_api
+    from map_reduce.calls import Retry
     from map_reduce.client import launch
     from map_reduce.client.cluster.health import ClusterHealth
     from map_reduce.client.cluster.jobs import JobInfo
@@ -280,6 +281,34 @@ class ServerInterface:
         from map_reduce.client.pipeline import collection
 
         return collection.read(self._pipelines(), data, options)
+
+    def map(
+        self,
+        function: Callable[..., Result],
+        /,
+        *iterables: Iterable[Any],
+        ordered: bool = True,
+        options: Options | None = None,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+    ) -> Iterator[Result]:
+        """Call the function for each item on all workers, as the built-in ``map`` would.
+
+        The work begins with the loop over the results, and leaving the loop cancels the rest. Items
+        are read only a little ahead of it, so they can be endless. Texts and paths are items, not
+        files. An error is raised in the place of its item, as :meth:`JobHandle.result` raises it.
+
+        Args:
+            iterables: the function gets an item of each, until the shortest one ends.
+            ordered: if false, results come as soon as they are ready.
+            options: as for :meth:`read`, but calls have no time limit unless you set one.
+            concurrency, rate, retry: as for :meth:`Pipeline.map`.
+        """
+        from map_reduce.client.items import mapping
+
+        limits = {"concurrency": concurrency, "rate": rate, "retry": retry}
+        return mapping.map_items(self._pipelines(), function, iterables, ordered, options, limits)
 
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
         """Store an input in the cluster once, for many jobs.

@@ -79,6 +79,7 @@ from map_reduce.messages import (
     get_split_block,
     names,
 )
+from map_reduce.messages.base import SECONDS_MAX
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.pickling.buffers import without_buffers
 from map_reduce.records.record import Birth
@@ -123,7 +124,7 @@ class PipelineStages(NamedTuple):
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
-        is_hidden, source_names: as in :class:`StagePlan`.
+        is_hidden, source_names, streams, is_open: as in :class:`StagePlan`.
     """
 
     stages: tuple[Stage, ...]
@@ -131,6 +132,8 @@ class PipelineStages(NamedTuple):
     plan_cache: Callable[[SplitInput, str, PutBlock, PutBlock], CachePlan] | None = None
     is_hidden: bool = False
     source_names: tuple[str, ...] = ()
+    streams: bool = False
+    is_open: bool = False
 
 
 def submit(
@@ -211,6 +214,8 @@ def submit(
                 stages.is_hidden,
                 splits_max_for(slots),
                 source_names=stages.source_names,
+                streams=stages.streams,
+                is_open=stages.is_open,
             )
             cache = None
             if stages.plan_cache is not None:
@@ -532,7 +537,7 @@ def _task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskRules
         skips=skip is not None,
         skips_max=-1 if skip is None or skip.up_to is None else skip.up_to,
         skips_share_max=0.0 if skip is None or skip.share is None else float(skip.share),
-        timeout_s=float(options.timeout_s or 0.0),
+        timeout_s=min(float(options.timeout_s or 0.0), SECONDS_MAX),
         memory_mb_max=options.memory_mb_max or 0,
         backups=options.backups,
         priority=float(options.priority),

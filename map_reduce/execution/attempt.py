@@ -157,6 +157,8 @@ def run_attempt(
         if is_out_of_memory:
             release_frames(failure)
         failed = failure.failed(attempt, node, advice if is_out_of_memory else "")
+        if isinstance(order.work, MapWork):
+            failed = replace(failed, record=order.work.first + tracker.records - 1)
     except UnconfirmedRecords as doubts:
         failed = doubts.failed(attempt, node, tracker.window.rest)
     except UnusableSources as unusable:

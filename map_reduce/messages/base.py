@@ -26,7 +26,10 @@ specification can name is less than 2^63, the limit of an int in a message."""
 Priority = Annotated[float, msgspec.Meta(ge=0.01, le=100.0)]
 """A weight: a job's share of the slots relative to other jobs."""
 
-Seconds = Annotated[float, msgspec.Meta(ge=0.0, le=366 * 86400.0)]
+SECONDS_MAX = 366 * 86400.0
+"""The longest time in a message. As a time limit, it stands for none."""
+
+Seconds = Annotated[float, msgspec.Meta(ge=0.0, le=SECONDS_MAX)]
 MebiBytes = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
 ObjectTokens = tuple[tuple[str, str], ...]
 """The classes and markers of a script, which pickles refer to by tokens that differ from run to

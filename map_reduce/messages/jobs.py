@@ -122,6 +122,13 @@ class SubmitJob(ClientRequest, frozen=True):
     spec: BlockRef
 
 
+class StreamPosition(msgspec.Struct, frozen=True, array_like=True):
+    """A client has so many of the ready ``parts`` that the master of this ``epoch`` lists."""
+
+    epoch: Count = 0
+    parts: Count = 0
+
+
 class GetJob(ClientRequest, frozen=True):
     """Ask any node for a job's status. -> JobStatus, NoJob, Busy (ask again)
 
@@ -130,6 +137,9 @@ class GetJob(ClientRequest, frozen=True):
 
     ``hold_s``: the job's master can hold the answer back for this long, until there is news: the
     job has ended or, if the client does not know yet that it has ``begun``, has a master.
+
+    ``position``: also return the parts that are ready after it. These are news, and so is a master
+    of another epoch, whose list begins anew.
     """
 
     job_id: str
@@ -137,6 +147,21 @@ class GetJob(ClientRequest, frozen=True):
     tally: bool = False
     hold_s: Seconds = 0.0
     begun: bool = False
+    position: StreamPosition | None = None
+
+
+class FeedJob(ClientRequest, frozen=True):
+    """Add splits to an open job. Only its master of this ``epoch`` takes them. -> Done, NoJob, Busy
+
+    ``first``: the number of the first of them, so that a repeated message adds nothing.
+    ``is_last``: no more splits will come.
+    """
+
+    job_id: str
+    epoch: Count
+    first: Count
+    splits: tuple[Split, ...]
+    is_last: bool = False
 
 
 class CancelJob(ClientRequest, frozen=True):
@@ -264,6 +289,8 @@ class JobStatus(Response, frozen=True):
     title: str = ""
     spec: BlockRef | None = None
     """The block with the job's specification."""
+    ready: tuple[OutputPart, ...] = ()
+    """From the master of a job that streams: as many parts after ``GetJob.position`` as fit."""
 
 
 class GetOutput(ClientRequest, frozen=True):

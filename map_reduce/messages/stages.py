@@ -76,6 +76,9 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         splits_max: if a stage that shuffles has more splits, neighbouring parts of earlier stages
             are joined. 0: they never are.
         source_names: those of the first sources, for people.
+        streams: whether a client can read the parts of the last stage while it runs, provided that
+            it shuffles nothing.
+        is_open: whether the client adds the splits of the only stage while it runs (``FeedJob``).
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
@@ -84,6 +87,8 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     is_hidden: bool = False
     splits_max: Count = 0
     source_names: tuple[str, ...] = ()
+    streams: bool = False
+    is_open: bool = False
 
     def label(self, number: int) -> int:
         """Return the number under which people see a stage, or 0 if they see only the job."""

@@ -61,6 +61,25 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
     call: bytes = b""
 
 
+class PartSpan(msgspec.Struct, frozen=True, array_like=True):
+    """The input of a part: the records first … end - 1 of a split, or all from the first on if
+    ``end`` is 0. ``wall_s``: how long they have taken."""
+
+    split: int
+    first: int
+    end: int
+    wall_s: float
+
+    @property
+    def place(self) -> tuple[int, int]:
+        return self.split, self.first
+
+    @property
+    def next_place(self) -> tuple[int, int]:
+        """The place of the part that follows it in the result."""
+        return (self.split, self.end) if self.end else (self.split + 1, 0)
+
+
 class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     """A piece of the result, in order, inline or a block: a pickled ([keys], [values]) or, if a
     ``form`` is named, the text of a file."""
@@ -74,6 +93,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     ends_with_columns: bool = False  # the last line of a job's CSV is no row, but ``FileColumns``
     is_as_job: bool = False  # a pipeline has written this file as a job would
     is_staged: bool = False  # it only lists files: see ``execution/pipeline/staging.py``
+    span: PartSpan | None = None  # only in a stage that streams
 
     @property
     def size_bytes(self) -> int:
@@ -416,7 +436,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
     ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
     must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
-    so not checked for such errors."""
+    so not checked for such errors. ``record``: the number in its split of the record at which a map
+    task has failed, if known."""
 
     failure: Failure
     retry: bool
@@ -425,6 +446,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     is_local: bool = False
     doubtful: tuple[int, ...] = ()
     rest: Rest | None = None
+    record: int = 0
 
 
 Outcome = MapOutput | ReduceOutput | Checked | Sampled | Counted | Failed

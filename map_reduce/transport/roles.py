@@ -21,6 +21,7 @@ from map_reduce.messages import (
     CancelJob,
     CheckFunctions,
     ClientRequest,
+    FeedJob,
     GetJob,
     GetTasks,
     PutPiece,
@@ -86,7 +87,7 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
         return f"only nodes can send {type(body).__name__}, and {caller} is not a node"
     if isinstance(body, PutPiece):
         return _block_refusal(body.ref)
-    if isinstance(body, SubmitJob | GetJob | GetTasks | CancelJob | ReleaseJob):
+    if isinstance(body, SubmitJob | GetJob | GetTasks | FeedJob | CancelJob | ReleaseJob):
         return (
             None if names.is_job_id(body.job_id) else f"{body.job_id[:80]!r} is not the id of a job"
         )

@@ -21,8 +21,9 @@ from map_reduce.execution.error_text import (
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
 from map_reduce.execution.faults import Fault, classify
+from map_reduce.messages.splits import BlockItems, InlineItems, PartItems, is_keyed
 from map_reduce.messages.tally import BadRecord, Suspect
-from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt
+from map_reduce.messages.work import AttemptId, Failed, Failure, MapWork, StartAttempt
 from map_reduce.workers.trace_file import TraceEntry
 
 
@@ -75,6 +76,7 @@ def describe_timeout(
         "seconds)",
         retry=True,
         suspect=suspect,
+        record=_number_in_split(order, suspect),
     )
 
 
@@ -91,7 +93,24 @@ def describe_crash(
         return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
     is_local = suspect is not None and order.skipping is not None  # before it is left out
-    return _failed(WorkerDiedError, summary, *where, retry=True, suspect=suspect, is_local=is_local)
+    record = _number_in_split(order, suspect)
+    return _failed(
+        WorkerDiedError,
+        summary,
+        *where,
+        retry=True,
+        suspect=suspect,
+        is_local=is_local,
+        record=record,
+    )
+
+
+def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
+    """Return ``Failed.record``. Only the position of an item shows it, not that of a line."""
+    split = order.work.split if isinstance(order.work, MapWork) else None
+    if suspect is None or not isinstance(split, InlineItems | BlockItems | PartItems):
+        return 0
+    return suspect.position - (0 if is_keyed(split) else split.first_index or 0)
 
 
 def describe_set_up_failure(order: StartAttempt, node: str, text: str, is_local: bool) -> Failed:
@@ -142,7 +161,8 @@ def _failed(
     retry: bool = False,
     suspect: Suspect | None = None,
     is_local: bool = False,
+    record: int = 0,
 ) -> Failed:
     lines = [summary, *(f"  {line}" for line in where if line)]
     failure = Failure(kind.__name__, sanitize_text("\n".join(lines)))
-    return Failed(failure, retry=retry, suspect=suspect, is_local=is_local)
+    return Failed(failure, retry=retry, suspect=suspect, is_local=is_local, record=record)

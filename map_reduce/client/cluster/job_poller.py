@@ -22,11 +22,13 @@ from map_reduce.messages import (
     Busy,
     CancelJob,
     Done,
+    FeedJob,
     GetJob,
     JobStatus,
     NoJob,
     Progress,
     ReleaseJob,
+    StreamPosition,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.placement import replica_group
@@ -62,12 +64,14 @@ class JobPoller:
         *,
         hold_s: float = 0.0,
         begun: bool = True,
+        position: StreamPosition | None = None,
     ) -> JobStatus:
         """Return the master's answer, or else the newest one that another node has.
 
         Args:
             hold_s: how long the master may hold its answer until the job has ended or, if it is not
                 known to have ``begun``, until it begins. The master may always answer earlier.
+            position: as in :class:`GetJob`.
 
         Raises:
             JobLostError: all nodes that should know the job and are there answered, and none knows
@@ -78,7 +82,7 @@ class JobPoller:
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
         pause_s, deadline_s = RETRY_S, time.monotonic() + BUSY_S_MAX
         while time.monotonic() < deadline_s:
-            message = GetJob(self._job_id, first_part, tally, hold_s, begun)
+            message = GetJob(self._job_id, first_part, tally, hold_s, begun, position)
             status = self._ask_round(message)
             if status is not None:
                 self._progress = keep_counts(self._progress, status.progress)
@@ -154,7 +158,7 @@ class JobPoller:
                 return
         self.send(message)
 
-    def send(self, message: CancelJob | ReleaseJob) -> bool:
+    def send(self, message: FeedJob | CancelJob | ReleaseJob) -> bool:
         """Send the message to a node that knows the job; False if no node does.
 
         Raises:

@@ -92,6 +92,8 @@ def describe_input(
         InputEncodingError: there is no such encoding, or no such error handler.
     """
     names = {} if names is None else names
+    if isinstance(data, ItemInput):
+        return data
     if isinstance(data, Files):
         if not data.paths:
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")

@@ -29,7 +29,8 @@ class ItemInput(msgspec.Struct, frozen=True):
     """Items, or (key, value) pairs if ``keyed``. ``length`` is None if unknown.
 
     An iterator among them can be read only once. ``is_stable``: no item changes once it is yielded.
-    Each split gets a ``multiple`` of this many items, if they fit.
+    Each split gets a ``multiple`` of this many items, if they fit. ``begins_singly``: the first
+    splits are short, so that their results wait for no other items.
     """
 
     records: Iterable[Any]
@@ -37,6 +38,7 @@ class ItemInput(msgspec.Struct, frozen=True):
     length: int | None
     is_stable: bool = False
     multiple: int = 1
+    begins_singly: bool = False
 
 
 class FileInput(msgspec.Struct, frozen=True):

@@ -96,11 +96,26 @@ class Actions(Generic[T_co]):
         return self._run("collect()", plan.StoreItems()).result()
 
     def __iter__(self) -> Iterator[T_co]:
-        """Run the pipeline, and yield its items, which need not fit in memory together."""
-        handle = self._run("iteration", plan.StoreItems())
-        handle.wait()
+        return self.stream()
+
+    def stream(self, *, ordered: bool = True) -> Iterator[T_co]:
+        """Run the pipeline, and yield its items. A loop over the pipeline does the same.
+
+        If the last stage shuffles nothing, items arrive while it runs, and an error is raised after
+        the items before it. They need not fit in memory together. Leaving the loop cancels the run.
+
+        >>> for length in server.read(["a", "bc"]).map(len).stream():
+        ...     print(length)
+        1
+        2
+
+        Args:
+            ordered: if false, items come as soon as they are ready.
+        """
+        handle = self._start_to_stream("iteration")
+        handle._outlives = False
         try:
-            yield from handle.stream()
+            yield from handle.stream(ordered=ordered)
         finally:
             handle.release()
 
@@ -295,7 +310,7 @@ class Actions(Generic[T_co]):
             output = plan.WritePartitions(save_as, check_partition_by(partition_by))
             return self._run(name_call("save", save_as), output, name)
         if not save_as:
-            return self._run("start()", plan.StoreItems(), name)
+            return self._start_to_stream("start()", name)
         check_format(save_as, TASK_FORMATS)
         return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
 
@@ -346,6 +361,13 @@ class Actions(Generic[T_co]):
         with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
             handle = self._run(name_call("save", format), output, staging=staging)
             yield handle
+
+    def _start_to_stream(
+        self, action: str, name: str = "", *, is_open: bool = False
+    ) -> PipelineHandle[T_co]:
+        with one_run():
+            planned = self._plan(action, plan.StoreItems())
+            return self._start(planned._replace(streams=True, is_open=is_open), name)
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""

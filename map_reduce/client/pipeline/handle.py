@@ -11,8 +11,9 @@ from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.fetch import read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
+from map_reduce.client.results.ready_parts import PartOrder, take_ready
 from map_reduce.errors import ConfigError, JobError
-from map_reduce.messages import JobStatus, OutputPart, parts_to_splits
+from map_reduce.messages import JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
@@ -53,15 +54,16 @@ class PipelineHandle(JobControl, Generic[T]):
             items: list[T] = self._results
             return items
 
-    def stream(self, timeout_s: float | None = None) -> Iterator[T]:
-        """Wait for the end, and yield the items, which need not fit in memory together.
+    def stream(self, timeout_s: float | None = None, *, ordered: bool = True) -> Iterator[T]:
+        """Wait for the first items, and yield all, as :meth:`Pipeline.stream` does.
 
-        After the last one they are deleted. Raises as :meth:`JobHandle.stream`.
+        If you leave the loop, the run goes on. After the last item they are deleted.
+        ``timeout_s`` limits each wait. Raises as :meth:`JobHandle.stream`.
         """
-        with self._waiting(timeout_s) as start_s:
-            if self._results is not None:
-                return iter(self._results)
-            return self._stream(self._await_items(start_s, timeout_s))
+        if self._results is not None:
+            return iter(self._results)
+        parts = self._stream_parts(timeout_s, ordered)
+        return self._stream(chain([*islice(parts, 1)], parts))
 
     def count(self, timeout_s: float | None = None) -> int:
         """Wait for the end, and return the number of items. Raises as :meth:`result`."""
@@ -159,9 +161,28 @@ class PipelineHandle(JobControl, Generic[T]):
         self._reader.check_has_pairs(status)
         return status
 
-    def _stream(self, status: JobStatus) -> Iterator[T]:
-        yield from self._read_items(status)
+    def _stream(self, parts: Iterable[OutputPart]) -> Iterator[T]:
+        for batch in self._read_batches(parts):
+            yield from batch
         self._finish()
+
+    def _stream_parts(self, timeout_s: float | None, ordered: bool) -> Iterator[OutputPart]:
+        """Yield each part once, as soon as it is ready. Raises the job's error in its place."""
+        position, order = StreamPosition(), PartOrder(ordered=ordered)
+        with self._monitor.new_bar() as bar:
+            while not self._monitor.is_released:
+                with self._waiting(timeout_s) as start_s:
+                    status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)
+                bar.make_room()
+                if status.progress.phase == "done":
+                    break
+                position, ready = take_ready(status, position)
+                if status.failure is not None and not ready:
+                    break
+                yield from order.add(ready)
+        with self._waiting(timeout_s) as start_s:
+            status = self._await_items(start_s, timeout_s)
+        yield from order.rest_of(self._reader.parts(status))
 
     def _read_list(self, status: JobStatus) -> list[T]:
         items: list[T] = []

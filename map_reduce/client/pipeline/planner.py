@@ -48,10 +48,13 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 
 
 class Planned(NamedTuple):
-    """A plan, and the data that its feeds refer to by number."""
+    """A plan, and the data that its feeds refer to by number. ``streams`` and ``is_open`` are as
+    in ``StagePlan``."""
 
     plan: PipelinePlan
     sources: tuple[steps.SourceFacts, ...]
+    streams: bool = False
+    is_open: bool = False
 
 
 def plan_pipeline(

@@ -60,7 +60,7 @@ class PipelineRunner:
         release_at_end: Callable[[StoredInput], None],
     ) -> None:
         self.session = session
-        self._show_progress = show_progress
+        self.show_progress = show_progress
         self._keeper = keeper
         self._store = store
         self._on_start = on_start
@@ -95,7 +95,17 @@ class PipelineRunner:
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
-            return self.submit(plan, inputs, options, name, stored, source_names, staging)
+            return self.submit(
+                plan,
+                inputs,
+                options,
+                name,
+                stored,
+                source_names,
+                staging,
+                streams=planned.streams,
+                is_open=planned.is_open,
+            )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
         """Submit a plan whose items only this script uses, and that stay until it ends."""
@@ -132,6 +142,9 @@ class PipelineRunner:
         stored: Sequence[StoredInput] = (),
         source_names: Sequence[str] = (),
         staging: Staging | None = None,
+        *,
+        streams: bool = False,
+        is_open: bool = False,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -147,7 +160,11 @@ class PipelineRunner:
             tuple(stage.for_nodes() for stage in plan.stages),
             plan.needs_line_numbers,
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
+            streams=streams,
+            is_open=is_open,
         )
+        if streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
+            inputs = [_with_quick_start(data) for data in inputs]
         inputs = [_in_whole_batches(plan, number, data) for number, data in enumerate(inputs)]
         with contextlib.ExitStack() as pins:
             for data in stored:
@@ -173,7 +190,7 @@ class PipelineRunner:
             self.session,
             submitted._replace(inferred_types=list_inferred_types(inputs)),
             job.name,
-            show_progress=self._show_progress,
+            show_progress=self.show_progress,
             keeper=self._keeper,
             began_s=began_s,
             reads=stored,
@@ -185,7 +202,7 @@ class PipelineRunner:
     def attach(self, submitted: SubmittedJob, name: str) -> PipelineHandle[Any]:
         """Return a handle for a pipeline that the cluster already has."""
         return PipelineHandle(
-            self.session, submitted, name, show_progress=self._show_progress, keeper=self._keeper
+            self.session, submitted, name, show_progress=self.show_progress, keeper=self._keeper
         )
 
 
@@ -202,6 +219,10 @@ def _pin(data: StoredInput | None, pins: contextlib.ExitStack) -> None:
     if data is not None:
         data.hold()
         pins.callback(data.let_go)
+
+
+def _with_quick_start(data: Any) -> Any:
+    return replace(data, begins_singly=True) if isinstance(data, ItemInput) else data
 
 
 def _in_whole_batches(plan: PipelinePlan, source: int, data: Any) -> Any:

@@ -179,6 +179,8 @@ def _describe(data: Any) -> str:
         return ", ".join(map(os.fsdecode, paths[:3]))
     if isinstance(data, StoredInput):
         return "a dataset" if data.is_dataset else "the results of a job"
+    if isinstance(data, ItemInput):
+        return "items" if data.length is None else f"{data.length:,} items"
     length = f" of {len(data):,}" if isinstance(data, Sized) else ""
     kind = "array" if type(data).__name__ == "ndarray" else type(data).__name__
     return f"{'an' if kind[0] in 'aeioAEIO' else 'a'} {kind}{length}"

@@ -580,6 +580,7 @@ class JobMaster:
             assert journal is not None
             if isinstance(event, AttemptTaken) and not journal.expects_work:
                 journal.expect_tasks(len(scheduler.spec.splits), scheduler.spec.partitions)
+            ready = scheduler.parts_ready
             effects = scheduler.handle(event, self._context.clock.now_s())
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
@@ -589,6 +590,8 @@ class JobMaster:
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
         for effect in effects:
             self._execute(effect)
+        if scheduler.parts_ready > ready:
+            self._context.changes.note(self.job_id)
 
     def _execute(self, effect: SchedulerEffect) -> None:
         scheduler, ender = self.state.scheduler, self._ender

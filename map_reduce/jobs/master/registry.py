@@ -21,6 +21,7 @@ from map_reduce.messages import (
     Busy,
     Done,
     EndJob,
+    FeedJob,
     GetJob,
     JobLine,
     JobsWatched,
@@ -103,7 +104,16 @@ class MasterRegistry:
     def has_news(self, message: GetJob) -> bool:
         """Whether the answer is ready: see :class:`GetJob`."""
         job = self._job(message.job_id)
-        return job is None or job.ended_s is not None or (job.is_claimed and not message.begun)
+        if job is None or job.ended_s is not None or (job.is_claimed and not message.begun):
+            return True
+        return message.position is not None and job.state.is_ahead_of(message.position)
+
+    def feed(self, message: FeedJob) -> Message:
+        """Add splits to an open job."""
+        job = self._job(message.job_id)
+        if job is None or job.current_epoch != message.epoch:
+            return NoJob(message.job_id)
+        return Done() if job.ended_s is not None or job.put(message) else Busy()
 
     def cancel(self, job_id: str, by: str = "") -> Message:
         """Cancel a job, in the name of ``by``. An ended job stays as it is."""

@@ -20,12 +20,16 @@ from map_reduce.messages import (
     JobStatus,
     Message,
     NoJob,
+    OutputPart,
     Progress,
+    StreamPosition,
     Tally,
 )
 from map_reduce.messages.identifiers import Address
 
 COUNTERS_IN_LINE_MAX = 20
+
+READY_PARTS_MAX = 1000
 
 
 class MasterState:
@@ -70,14 +74,30 @@ class MasterState:
                 len(parts),
                 failure=None if ending is None else ending.failure,
                 master=self._context.me.member,
-                epoch=0 if self.journal is None else self.journal.epoch,
+                epoch=self._epoch,
                 waiting_for=self.waiting_for,
                 tally=self._tally() if with_details else Tally(),
                 figures=self._figures() if with_details else Figures(),
                 owner=self.owner,
                 title=self.title,
                 spec=self._spec_ref,
+                ready=() if message.position is None else self._ready_after(message.position),
             )
+
+    def is_ahead_of(self, position: StreamPosition) -> bool:
+        """Whether a client at this position of the job's stream has something to learn."""
+        with self.lock:
+            return self._epoch > position.epoch or bool(self._ready_after(position))
+
+    @property
+    def _epoch(self) -> int:
+        return 0 if self.journal is None else self.journal.epoch
+
+    def _ready_after(self, position: StreamPosition) -> tuple[OutputPart, ...]:
+        if self.scheduler is None or self.scheduler.stream is None:
+            return ()
+        first = position.parts if position.epoch == self._epoch else 0
+        return parts_from(0, tuple(self.scheduler.stream.ready[first : first + READY_PARTS_MAX]))
 
     def tasks(self) -> Message:
         """The states of the job's tasks, as far as this master knows them."""
@@ -96,7 +116,7 @@ class MasterState:
                 self.progress(),
                 tally.counters[:COUNTERS_IN_LINE_MAX] if counters else (),
                 tally.records_skipped + tally.keys_skipped,
-                0 if self.journal is None else self.journal.epoch,
+                self._epoch,
                 self.waiting_for,
                 figures=Figures() if self.ending is None else self.ending.figures,
                 owner=self.owner,

@@ -6,6 +6,7 @@ differently. So
 
 - a reduce task is given out only when the copy contains all map outputs that it reads, and the
   cut that it is part of;
+- a client that reads a stream gets only the parts that the copy contains;
 - the end is announced only when it is in the job's record;
 - map tasks are given out without waiting, since they depend on no committed results.
 
@@ -111,6 +112,7 @@ class CommitBatcher:
         if not (self._maps or self._finals or self._failed_tasks or self._cuts):
             return False
         waited_for = not (ledger.maps_missing or self.maps_written)  # by reduce tasks
+        waited_for = waited_for or (ledger.stage.streams and bool(self._maps))  # by the client
         return waited_for or self.waiting >= GATHERED_MAX or now_s - self._since_s >= GATHER_S
 
     def batch(self, ledger: Ledger, ending: JobEnd | None = None) -> Commit:

@@ -17,6 +17,7 @@ from map_reduce.messages import (
     AttemptReport,
     AttemptsBegun,
     AttemptsRunning,
+    FeedJob,
     JobAdopted,
     RestoredWork,
     TaskRules,
@@ -131,6 +132,7 @@ Event = (
     | AttemptWithdrawn
     | AttemptReport
     | AttemptsRunning
+    | FeedJob
     | Tick
     | Cancel
 )

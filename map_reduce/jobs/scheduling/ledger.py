@@ -25,6 +25,7 @@ from map_reduce.jobs.scheduling.partitioning import (
 )
 from map_reduce.jobs.scheduling.states import TaskState, TaskStep
 from map_reduce.jobs.scheduling.stored import KEPT_BYTES, SHARD_BYTES_MAX, WIN_BYTES, maps_per_shard
+from map_reduce.jobs.scheduling.streaming import part_with_span
 from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
@@ -84,30 +85,36 @@ class Ledger:
         self.tally = JobTally(stage.earlier)  # of all attempts that count
         self.records = 0  # input records mapped by attempts that count
         self.keys = 0  # keys reduced by attempts that count
-        self._splits: tuple[Split, ...] = ()
+        self._splits: list[Split] = []
         self._cache: StageCache | None = None
         self._parts: dict[tuple[int, int], MapTask] = {}  # tasks that begin inside a split
         self._parts_in_shard: Counter[int] = Counter()
 
     def cut(self, spec: JobSpec) -> None:
         """Create the first tasks of a job: one for each split."""
-        splits = spec.splits
         self.bounds = spec.bounds
         self.partitions = spec.partitions
         self._input_ends = spec.input_ends
-        self._splits = splits
         self._cache = None if spec.cache is None else StageCache(spec, self.stage)
-        self.maps = [
+        self.partition_bytes = [0] * self.partitions
+        self.add_splits(spec.splits)
+
+    def add_splits(self, splits: Sequence[Split]) -> list[MapTask]:
+        """Create a task for each of these further splits, and return them."""
+        tasks = [
             MapTask(
                 index,
                 size_bytes=get_split_bytes(split),
                 records=count_split_records(split),
                 readers_only=bool(get_split_path(split)),
             )
-            for index, split in enumerate(splits)
+            for index, split in enumerate(splits, len(self.maps))
         ]
-        self.maps_missing = self.maps_total = len(splits)
-        self.partition_bytes = [0] * self.partitions
+        self._splits += splits
+        self.maps += tasks
+        self.maps_missing += len(tasks)
+        self.maps_total += len(tasks)
+        return tasks
 
     def map_tasks(self, first: int = 0, last: int | None = None) -> Iterable[MapTask]:
         """The tasks of the splits first … last - 1, in input order."""
@@ -133,6 +140,8 @@ class Ledger:
         win_bytes += KEPT_BYTES if self.stage.is_map_only else 0
         of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
         of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
+        if self.stage.is_open:  # it has no shards
+            return max(0, of_memory)
         return max(0, min(of_shard - maps_per_shard(self.partitions), of_memory))
 
     def _shard_of(self, task: MapTask) -> int:
@@ -355,6 +364,8 @@ class Ledger:
 
     def parts(self) -> tuple[OutputPart, ...]:
         """The parts of the result, in order."""
+        if self.stage.streams:
+            return tuple(part_with_span(task) for task in self.map_tasks() if task.output)
         if self.stage.is_map_only:
             return tuple(kept.part for kept in self._kept())
         tasks = self.finals[self.replaced :]

@@ -64,6 +64,9 @@ The rules:
 11. **Limit calls.** In a stage whose function has a concurrency, a rate or retries, an attempt only
     starts with a share of these limits (``call_stage.py``), and is never backed up or moved. If
     all calls fail, the job fails (``breaker.py``).
+12. **Stream.** If a client reads the last stage while it runs, its parts are listed as soon as they
+    cannot change (``streaming.py``). A bad input record fails the job only when all records before
+    it are mapped, as it would in a loop. The client of an open job adds its splits (FeedJob).
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
 maps, the loss or return of a node, and the start of a reduce task (its message names every map
@@ -113,6 +116,7 @@ from map_reduce.jobs.scheduling.states import (
 )
 from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures
 from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.streaming import OPEN_IDLE_S_MAX, PartStream
 from map_reduce.jobs.scheduling.task_divider import TaskDivider
 from map_reduce.jobs.scheduling.task_queue import TaskQueue, assign_tasks
 from map_reduce.jobs.scheduling.tasks import (
@@ -133,6 +137,7 @@ from map_reduce.messages import (
     AttemptsRunning,
     Failed,
     Failure,
+    FeedJob,
     Figures,
     GivenBack,
     JobSpec,
@@ -224,12 +229,15 @@ class JobScheduler:
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger(stage, epoch)
+        if stage.is_open:
+            self.ledger.cut(spec)
         self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
         self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)
         self.map_queue = TaskQueue()
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
         self.divider = TaskDivider(self.ledger)
+        self.stream = PartStream(is_open=stage.is_open) if stage.streams else None
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage(stage.label, now_s)
@@ -264,6 +272,7 @@ class JobScheduler:
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
         self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s)
+        self._worked_s = now_s  # when an open job last had work
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -301,6 +310,8 @@ class JobScheduler:
                 self._on_room_again(event.node)
             case GivenBack():
                 self._on_given_back(event)
+            case FeedJob():
+                self._on_fed(event)
             case Tick():
                 self._on_tick()
             case Cancel():
@@ -334,6 +345,15 @@ class JobScheduler:
             return progress
         return replace(progress, calls=self.calls.progress())
 
+    @property
+    def parts_ready(self) -> int:
+        """How many parts a client can read before the end."""
+        return 0 if self.stream is None else len(self.stream.ready)
+
+    @property
+    def _takes_input(self) -> bool:
+        return self.stream is not None and self.stream.takes_input
+
     def figures(self) -> Figures:
         """The cost of the committed tasks. Takes time in proportion to their number."""
         if self._input_figures is None:
@@ -355,10 +375,11 @@ class JobScheduler:
 
     def _advance(self, backs_up: bool) -> None:
         ledger, slots, splits = self.ledger, self.nodes.slots_total, self.spec.splits
-        if self.phase is JobPhase.WAITING and splits:
+        if self.phase is JobPhase.WAITING and (splits or ledger.stage.is_open):
             if not slots:
                 return
-            ledger.cut(self.spec)
+            if not ledger.stage.is_open:
+                ledger.cut(self.spec)
             if self.calls is not None:
                 self.calls.divide_tasks()
             self._fill_queues()
@@ -369,12 +390,22 @@ class JobScheduler:
             if ledger.finals:
                 self.commits.cut()
                 self._job_step(JobStep.ALL_MAPPED)
-        if ledger.maps_missing or ledger.finals_missing:
+        if self.stream and self.stream.failure and not (self.attempts or self.map_queue):
+            self._fail(self.stream.failure)
+        elif ledger.maps_missing or ledger.finals_missing:
             self._assign()
             if backs_up and self.calls is None:
                 self._back_up()
-        else:
+        elif not self._takes_input:
             self._end(JobPhase.DONE, parts=ledger.parts())
+
+    def _on_fed(self, event: FeedJob) -> None:
+        known = len(self.ledger.maps)
+        if self.stream is None or not self.stream.takes_input or event.first > known:
+            return
+        self.stream.takes_input, self._worked_s = not event.is_last, self._now_s
+        for task in self.ledger.add_splits(event.splits[known - event.first :]):
+            self.map_queue.add(task)
 
     def _on_taken_over(self, event: TakenOver) -> None:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
@@ -390,6 +421,9 @@ class JobScheduler:
                 self.calls.divide_tasks()
             for member, holding in event.holdings.items():
                 self._note_restored(member, holding.restored)
+            for task in self.ledger.map_tasks():
+                if self.stream is not None and task.output is not None:
+                    self.stream.add(task, is_ready=True)
             self._fill_queues()
             self._reclaim_outputs()
             self._job_step(JobStep.PLANNED)
@@ -440,7 +474,7 @@ class JobScheduler:
             tally = secrecy.conceal_tally(tally, secrets)
         self.ending = JobEnd(
             self._progress.show(phase, self.ledger, self._real_s),
-            parts,
+            () if self.ledger.stage.is_open else parts,  # its client has them all
             failure,
             tally=tally,
             figures=self.figures(),
@@ -455,9 +489,13 @@ class JobScheduler:
         """Start to write a batch, if one is due."""
         if not self.phase.ended and self.commits.is_due(self.ledger, self.ending, self._now_s):
             self._effects.append(self.commits.batch(self.ledger, self.ending))
+            if self.stream is not None:
+                self.stream.begin_batch()
 
     def _on_committed(self, number: int) -> None:
         batch = self.commits.written(number)
+        if batch is not None and self.stream is not None:
+            self.stream.end_batch()
         if batch is None or batch.ending is None:
             return
         self._effects.append(Finish(batch.ending))
@@ -669,7 +707,10 @@ class JobScheduler:
             if isinstance(done, MapTask):
                 attempt.node.outputs[done] = None
                 self.divider.sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
-            self.commits.won(done, self._now_s)
+                if self.stream is not None:
+                    self.stream.add(done, is_ready=self.ledger.stage.is_open)
+            if not self.ledger.stage.is_open:
+                self.commits.won(done, self._now_s)
             if not isinstance(done, ReduceTask):
                 self._progress.add(outcome.counts)
             if (failure := self.retry_policy.excess()) is not None:
@@ -683,10 +724,24 @@ class JobScheduler:
         self._progress.attempts_failed += 1
         if outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
-        elif (failure := self.retry_policy.verdict(attempt, outcome)) is not None:
-            self._fail(failure)
+        elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
+            if not self.ledger.stage.is_open:
+                self.commits.failed(task, self._now_s)
+            self._back_to_pending(task)
+        elif self.stream and isinstance(task, MapTask) and outcome.suspect is not None:
+            self.stream.failure, self.stream.takes_input = failure, False
+            self._stop_at(task, outcome.record)
         else:
-            self.commits.failed(task, self._now_s)
+            self._fail(failure)
+
+    def _stop_at(self, task: MapTask, record: int) -> None:
+        """Give up a task from this input record on, and all later tasks: rule 12."""
+        for attempt in list(self.attempts.values()):
+            if attempt.task.place >= task.place:
+                self._drop(attempt, stop=True)
+        self.map_queue = TaskQueue(other for other in self.map_queue if other.place < task.place)
+        if self.divider.cut_off(task, record):
+            task.endings = ()
             self._back_to_pending(task)
 
     def _on_nodes_known(self, event: NodesKnown) -> None:
@@ -713,6 +768,11 @@ class JobScheduler:
             now_s, self.limits.node_silence_s_max, self.limits.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
+        if self.ledger.maps_missing:
+            self._worked_s = now_s
+        elif self.stream is not None and self.stream.takes_input:
+            self._stall_timeout.served(now_s)
+            self.stream.takes_input = now_s - self._worked_s < OPEN_IDLE_S_MAX
         # A batch that cannot be written is a problem of the ledger, not of a node.
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()

@@ -17,7 +17,8 @@ An engine can lose the output of stages (``engines/stage_parts.py``). The job th
 goes back to its *checkpoint*, and drops the ends of all stages after it. So no task reads outputs
 of two runs of a stage. The checkpoint is the end of the last stage with calls, which must not be
 repeated, or else the job's beginning. The script keeps the outputs that are read during or after
-such a stage. After a restart it keeps all outputs, so a job restarts only once.
+such a stage, and those that a stage which streams reads. After a restart it keeps all outputs, so a
+job restarts only once.
 
 A job without a plan is a single stage with the number 0.
 """
@@ -116,7 +117,7 @@ class StageSequence:
     def needs_restart(self, ending: JobEnd) -> bool:
         """Whether the current stage has failed because the engine has lost some of its input."""
         is_lost = ending.failure is not None and ending.failure.kind == BlockMissingError.__name__
-        return is_lost and self._can_restart and self._current.calls is None
+        return is_lost and self._can_restart and self._is_repeatable(self._current)
 
     def restart(self) -> None:
         """Go back to the first stage after the checkpoint."""
@@ -140,8 +141,16 @@ class StageSequence:
         if not self._can_restart:
             return self._is_on_engine
         rest = self._stages[len(self._ends) :]
-        from_calls = [*dropwhile(lambda stage: stage.calls is None, rest)]
-        return self._current.calls is not None or self.number in _list_read_stages(from_calls)
+        readers = [*dropwhile(self._is_repeatable, rest)]
+        return self._current.calls is not None or self.number in _list_read_stages(readers)
+
+    def _is_repeatable(self, stage: Stage) -> bool:
+        return stage.calls is None and not self._streams(stage)
+
+    def _streams(self, stage: Stage) -> bool:
+        """Whether a client can read the stage's output while it runs."""
+        is_wanted = self._spec.plan is not None and self._spec.plan.streams
+        return is_wanted and stage is self._stages[-1] and stage.is_map_only and not stage.reverses
 
     def begin(self) -> tuple[JobSpec, StageTasks]:
         """Describe the current stage as a job."""
@@ -179,13 +188,15 @@ class StageSequence:
             self.number,
             stage.is_map_only,
             stage.records_at_a_time,
-            tuple(accumulate(map(len, inputs))),
+            () if plan.is_open else tuple(accumulate(map(len, inputs))),
             tuple(self._side_inputs(stage)),
             earlier,
             calls=stage.calls,
             label=self._label,
             is_intermediate=not (self.is_last or self._is_kept_in_script),
             reduces_quickly=stage.reduces_quickly,
+            streams=self._streams(stage),
+            is_open=plan.is_open,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks

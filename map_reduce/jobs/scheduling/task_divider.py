@@ -48,7 +48,22 @@ class TaskDivider:
         records += -records % self._ledger.stage.records_at_a_time
         if records < length:
             at = task.first + records
-            queue.add(self._ledger.part(task, at, task.bytes_before(at)))
+            self._requeue(self._ledger.part(task, at, task.bytes_before(at)), queue)
+
+    def _requeue(self, rest: MapTask, queue: TaskQueue) -> None:
+        """Queue the rest of a task: first if the client reads the results in their order."""
+        (queue.put_back if self._ledger.stage.streams else queue.add)(rest)
+
+    def cut_off(self, task: MapTask, record: int) -> bool:
+        """Let the task end before this record of its split. Returns False if it cannot, or would
+        have no records then."""
+        together = self._ledger.stage.records_at_a_time
+        at = record - (record - task.first) % together if together else task.first
+        is_inside = task.first < at and (task.end is None or at < task.end)
+        if not is_inside or task.settled or not self._ledger.room_for_parts(task):
+            return False
+        self._ledger.part(task, at, task.bytes_before(at))
+        return True
 
     def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue) -> None:
         """Cut off the records that the task's attempt has given back."""
@@ -61,4 +76,4 @@ class TaskDivider:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             beyond = self._ledger.part(left, rest.known, known_bytes)
             queue.put_back(beyond)  # first, as it may be the largest part
-        queue.add(left)
+        self._requeue(left, queue)

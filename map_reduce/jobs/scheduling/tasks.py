@@ -54,6 +54,7 @@ class StageTasks(NamedTuple):
         label: the number under which people see it; 0 if there is none.
         is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
             stages read such an output.
+        streams, is_open: as in ``StagePlan``.
     """
 
     number: int = 0
@@ -66,6 +67,8 @@ class StageTasks(NamedTuple):
     label: int = 0
     is_intermediate: bool = False
     reduces_quickly: bool = False
+    streams: bool = False
+    is_open: bool = False
 
 
 NO_STAGE = StageTasks()

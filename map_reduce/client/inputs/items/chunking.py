@@ -42,12 +42,15 @@ LAST_SHARES = (4, 2, 1)
 """Slots never work at the same speed, so some wait while others map their last split. To shorten
 that wait, each slot's last two splits are a half and a quarter as long as the others."""
 
+SINGLE_ITEMS = 32
+"""If results stream, so many of the first items are each a task."""
+
 _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""
 
 
-def stable_items(items: Iterable[Any]) -> Iterator[Any]:
-    """Yield the same items, none of which changes later.
+def stable_items(items: Iterable[Any], *, singly: bool = False) -> Iterator[Any]:
+    """Yield the same items, none of which changes later. ``singly``: see ``snapshots.py``.
 
     Raises:
         InputTypeError: an item has changed, although the first items had not.
@@ -58,7 +61,7 @@ def stable_items(items: Iterable[Any]) -> Iterator[Any]:
         return source  # a list or another collection that keeps its items
     from map_reduce.client.inputs.items import snapshots
 
-    return snapshots.snapshot_if_mutated(source)
+    return snapshots.snapshot_if_mutated(source, singly=singly)
 
 
 def tapered_shares(pieces: int, slots: int) -> list[int]:
@@ -105,6 +108,14 @@ def item_chunks(
     size, ends = sizes[0], [*itertools.accumulate(sizes[:-1])]
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0
+    for count in _first_sizes(size) if items.begins_singly else ():
+        if not (batch := take(_round_up(min(count, fitting), items.multiple))):
+            return
+        for chunk in pickle_chunks(batch, index, items.keyed):
+            data_bytes += len(chunk.data)
+            yield chunk
+        index += len(batch)
+        fitting = max(1, CHUNK_BYTES_TARGET * index // data_bytes)
     while batch := take(_round_up(max(items_per_chunk, min(size, fitting)), items.multiple)):
         if (
             not index
@@ -120,6 +131,11 @@ def item_chunks(
         index += len(batch)
         fitting = CHUNK_BYTES_TARGET * index // data_bytes
         size = min(2 * size, fitting) if items.length is None else sizes[bisect_right(ends, index)]
+
+
+def _first_sizes(usual: int) -> list[int]:
+    """Return the sizes of the first chunks whose results stream: single items, then ever more."""
+    return [1] * SINGLE_ITEMS + [4**power for power in range(1, usual.bit_length() // 2)]
 
 
 def _round_up(count: int, multiple: int) -> int:

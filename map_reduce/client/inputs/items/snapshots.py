@@ -62,22 +62,29 @@ class _Copy(NamedTuple):
         return now is not None and now.data == self.data
 
 
-def snapshot_if_mutated(source: Iterator[Any]) -> Iterator[Any]:
-    """Yield the items, as copies if the iterator changes them after it has yielded them."""
+def snapshot_if_mutated(source: Iterator[Any], *, singly: bool = False) -> Iterator[Any]:
+    """Yield the items, as copies if the iterator changes them after it has yielded them.
+
+    Args:
+        singly: the caller pickles each of the first ``PROBED_ITEMS`` before it takes the next one,
+            so that none has to be read ahead.
+    """
     items: list[Any] = []
     copies: list[_Copy | None] = []
     size = 0
     for item in islice(source, PROBED_ITEMS):
         items.append(item)
         copies.append(copy := _try_copy(item))
+        if singly:
+            yield copy.load() if copy is not None and copy.has_iterators else item
         size += 0 if copy is None else len(copy.data)
         if size > PROBED_BYTES_MAX and len(items) > 1:
             break
     if _changes_items(items, copies):
-        yield from map(_snapshot, items, copies)
+        yield from () if singly else map(_snapshot, items, copies)
         yield from map(_snapshot, source)
     else:
-        yield from items
+        yield from () if singly else items
         del items, copies
         yield from _spot_check(source)
 

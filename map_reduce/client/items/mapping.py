@@ -1,0 +1,189 @@
+"""Implements ``server.map``: a pipeline of one step, whose results stream.
+
+The items go to an open run (``open_run.py``) a little ahead of the loop that takes the results. A
+cache, limits for calls and a share of bad records need a job that knows its input from the start.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.calls import is_async
+from map_reduce.client.inputs.items.chunking import stable_items
+from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.items.open_run import ItemResults, OpenRun
+from map_reduce.client.items.pacing import BatchPacer
+from map_reduce.client.pipeline import collection
+from map_reduce.client.pipeline.arguments import check_function, name_call
+from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.errors import InputTypeError
+from map_reduce.execution.pipeline import plan, spreading
+from map_reduce.job import Options, check_options
+
+BATCHES_PER_SLOT = 4
+"""So many batches can lack results: workers find the next one while the script is busy."""
+
+BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.03, 0.25, 0.05
+"""A batch takes a share of the time that the run has taken so far, within bounds."""
+
+WAITING_BYTES_MAX = 256 << 20
+"""No items are added while results of this size wait for a slow one before them."""
+
+RESULT_BYTES = 64
+"""About what a result takes in memory besides its data."""
+
+BAR_S = 0.2
+"""How often the progress bar is drawn while no result arrives."""
+
+
+def map_items(
+    runner: PipelineRunner,
+    function: Callable[..., Any],
+    iterables: Sequence[Iterable[Any]],
+    ordered: bool,
+    options: Options | None,
+    limits: Mapping[str, Any],
+) -> Iterator[Any]:
+    """Check the arguments at once, and return the results; see :meth:`ServerInterface.map`."""
+    name = name_call("map", check_function("map", function, can_be_async=True))
+    length = _count_items(iterables)
+    if len(iterables) > 1:
+        spread = spreading.await_with if is_async(function) else spreading.call_with
+        function = partial(spread, function)
+    options = without_time_limit(options)
+
+    def build(data: ItemInput) -> collection.Pipeline[Any]:
+        mapped = collection.read(runner, data, options).map(function, **limits)
+        return collection.Pipeline(runner, replace(mapped._step, name=name), options)
+
+    empty = build(ItemInput((), keyed=False, length=length))
+    has_calls = isinstance(getattr(empty._step, "operation", None), plan.CallItems)
+    if has_calls or options.cache or (options.skip and options.skip.share is not None):
+        items = _zip_items(iterables, singly=False)
+        whole = build(ItemInput(items, keyed=False, length=length, is_stable=True))
+        return whole.stream(ordered=ordered)
+    run = OpenRun(partial(empty._start_to_stream, "iteration", name, is_open=True))
+    items, bar = _zip_items(iterables, singly=True), ProgressBar(name, runner.show_progress)
+    return _MapLoop(run, items, length, runner.session.capacity()[0], bar).results(ordered)
+
+
+def without_time_limit(options: Options | None) -> Options:
+    """Return the options with no limit for the time of calls, unless they set one."""
+    options = Options() if options is None else check_options(options)
+    return replace(options, timeout_s=math.inf) if options.timeout_s is None else options
+
+
+def _count_items(iterables: Sequence[Iterable[Any]]) -> int | None:
+    """Return the number of calls, if it is known. Raises InputTypeError if there are no items."""
+    if not iterables:
+        raise InputTypeError("map needs the items after the function: server.map(function, items)")
+    lengths = []
+    for iterable in iterables:
+        if not (hasattr(iterable, "__iter__") or hasattr(iterable, "__getitem__")):
+            raise InputTypeError(
+                f"map needs a list or another iterable of items, not {type(iterable).__name__}"
+            )
+        if isinstance(iterable, Sized):
+            with contextlib.suppress(OverflowError):  # a range can be longer than any index
+                lengths.append(len(iterable))
+    return min(lengths) if len(lengths) == len(iterables) else None
+
+
+def _zip_items(iterables: Sequence[Iterable[Any]], *, singly: bool) -> Iterator[Any]:
+    iterators = [stable_items(iterable, singly=singly) for iterable in iterables]
+    return iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
+
+
+class _MapLoop:
+    """Feeds a run and hands its results out, in the thread of the user's loop."""
+
+    def __init__(
+        self, run: OpenRun, items: Iterator[Any], length: int | None, slots: int, bar: ProgressBar
+    ) -> None:
+        self._run = run
+        self._items: Iterator[Any] | None = items  # None after the last one
+        self._length = length
+        self._slots = slots
+        self._bar = bar
+        self._pacer = BatchPacer()
+        self._input_error: Exception | None = None
+        self._waiting_bytes = 0
+        self._items_done = 0
+        self._start_s = 0.0
+
+    def results(self, ordered: bool) -> Iterator[Any]:
+        """Yield the results. An error of the input is raised after those of the items before it."""
+        self._start_s = time.monotonic()
+        waiting: dict[int, ItemResults] = {}
+        wanted = 0
+        with self._bar, contextlib.closing(self._run):
+            while self._items is not None or self._run.batches_in_flight:
+                waiting.update((results.first, results) for results in self._advance())
+                while waiting and (wanted in waiting or not ordered):
+                    results = waiting.pop(wanted if ordered else next(iter(waiting)))
+                    wanted = results.end
+                    self._waiting_bytes -= _memory_of(results)
+                    self._bar.make_room()
+                    yield from results.values
+        if self._input_error is not None:
+            raise self._input_error
+
+    def _advance(self) -> list[ItemResults]:
+        """Add items, and wait for results."""
+        timeout_s = BAR_S if self._bar.is_shown else None
+        while self._items is not None and self._has_room():
+            if (read_s := self._add_batch(self._items)) > BATCH_S_MIN and self._has_room():
+                timeout_s = min(read_s, BAR_S)  # the results need not wait for a slow input
+                break
+        arrived = self._run.receive(timeout_s) if self._run.batches_in_flight else []
+        for results in arrived:
+            self._pacer.note_results(results)
+            self._items_done += results.end - results.first
+            self._waiting_bytes += _memory_of(results)
+        self._show_progress()
+        return arrived
+
+    def _has_room(self) -> bool:
+        has_memory = self._waiting_bytes < WAITING_BYTES_MAX
+        return has_memory and self._run.batches_in_flight < BATCHES_PER_SLOT * self._slots
+
+    def _add_batch(self, items: Iterator[Any]) -> float:
+        """Send the next items. Returns how long it took to get them."""
+        start_s = time.monotonic()
+        batch_s = min(max(BATCH_S_MIN, BATCH_SHARE * (start_s - self._start_s)), BATCH_S_MAX)
+        size = self._pacer.size(batch_s) if self._run.items_added >= PROBED_ITEMS else 1
+        if self._length is not None:  # shorter batches at the end, so that all slots end together
+            left = self._length - self._run.items_added
+            size = min(size, max(left // (2 * self._slots), self._pacer.size(BATCH_S_MIN / 4)))
+        batch: list[Any] = []
+        try:
+            batch += islice(items, size)
+        except Exception as error:  # noqa: BLE001  the user's iterable can raise anything
+            self._input_error = error
+        read_s = time.monotonic() - start_s
+        if len(batch) < size:
+            self._items = None
+        if batch:
+            self._pacer.note_sent(len(batch), self._run.add(batch), read_s)
+        return read_s
+
+    def _show_progress(self) -> None:
+        done, total, elapsed_s = self._items_done, self._length, time.monotonic() - self._start_s
+        fraction = min(1.0, done / total) if total else 0.0
+        left_s = elapsed_s * (1 - fraction) / fraction if fraction else None
+        self._bar.show(JobProgress("map", 0, 0, done, 0, 0, elapsed_s, fraction, left_s))
+
+
+def _memory_of(results: ItemResults) -> int:
+    return results.size_bytes + RESULT_BYTES * len(results.values)

@@ -1,0 +1,37 @@
+import pytest
+
+from map_reduce import ServerInterface
+
+
+@pytest.fixture(scope="module")
+def server():
+    """An embedded node with two workers."""
+    with ServerInterface(slots=2, quiet=True) as interface:
+        yield interface
+
+
+class Gate:
+    """A file that functions in workers can wait for."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def open(self):
+        self.path.touch()
+
+    def waiter(self):
+        """Return a function that waits for it, and says whether it has opened in time."""
+        path = self.path
+
+        def wait():
+            import threading
+
+            pause = threading.Event()
+            return any(path.exists() or pause.wait(0.01) for _ in range(3000))
+
+        return wait
+
+
+@pytest.fixture
+def gate(tmp_path):
+    return Gate(tmp_path / "gate")

@@ -1,0 +1,93 @@
+"""The items of a pipeline arrive while its last stage runs."""
+
+import pytest
+from waiting import eventually
+
+from map_reduce.client.results.ready_parts import PartOrder, take_ready
+from map_reduce.errors import JobTimeoutError, MapError
+from map_reduce.messages import JobStatus, OutputPart, PartSpan, Progress, StreamPosition
+
+
+def waiting_at(number, gate):
+    wait = gate.waiter()
+    return lambda item: wait() if item == number else item
+
+
+@pytest.mark.parametrize("get", [iter, lambda steps: steps.start()], ids=["pipeline", "handle"])
+def test_a_loop_begins_before_the_last_item_ends(server, gate, get):
+    got = []
+    for item in get(server.read(range(40)).map(waiting_at(39, gate))):
+        gate.open()
+        got.append(item)
+    assert got == [*range(39), True]
+
+
+def test_unordered_items_pass_a_slow_one(server, gate):
+    items = server.read(range(9)).map(waiting_at(0, gate)).stream(ordered=False)
+    assert sorted(next(items) for _ in range(8)) == list(range(1, 9))
+    gate.open()
+    assert list(items) == [True]
+
+
+def test_leaving_a_loop_cancels_the_run(server, gate):
+    for _ in server.read(range(9)).map(waiting_at(8, gate)):
+        break
+    eventually(lambda: not server.jobs())
+
+
+def test_leaving_the_loop_over_a_handle_leaves_the_run_alone(server, gate):
+    handle = server.read(range(9)).map(waiting_at(8, gate)).start()
+    for _ in handle:
+        break
+    gate.open()
+    assert handle.result() == [*range(8), True]
+
+
+def test_a_wait_for_items_can_time_out(server, gate):
+    handle = server.read([0]).map(waiting_at(0, gate)).start()
+    with pytest.raises(JobTimeoutError):
+        handle.stream(timeout_s=0.01)
+    gate.open()
+    assert list(handle) == [True]
+
+
+def test_an_error_in_a_file_is_raised_when_the_loop_gets_there(server, tmp_path):
+    path = tmp_path / "numbers.txt"
+    path.write_text("".join(f"{number}\n" for number in [*range(5000), "x", 1, "y"]))
+    got = []
+    with pytest.raises(MapError, match="line 5001 of"):
+        got += server.read(path).map(int)
+    assert got == list(range(5000))
+
+
+def test_an_error_in_a_batch_comes_after_the_whole_batches_before_it(server):
+    got = []
+    with pytest.raises(MapError):
+        got += server.read(range(999)).map_batches(
+            lambda b: [n + 0 // (n - 555) for n in b], size=10
+        )
+    assert got == list(range(550))
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+def test_the_items_after_a_shuffle_come_at_the_end(server, ordered):
+    assert list(server.read([3, 1, 2]).sort().stream(ordered=ordered)) == [1, 2, 3]
+
+
+def part(split, first=0, end=0):
+    return OutputPart(1, b"", None, span=PartSpan(split, first, end, 0.0))
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+def test_parts_that_a_new_master_lists_again_are_handed_out_once(ordered):
+    parts, order = [part(0, 0, 5), part(0, 5), part(1), part(2)], PartOrder(ordered=ordered)
+    got = [*order.add([parts[2], parts[0]]), *order.add(parts[:3]), *order.rest_of(parts)]
+    assert got == (parts if ordered else [parts[2], parts[0], parts[1], parts[3]])
+
+
+@pytest.mark.parametrize(("epoch", "expected"), [(1, (2, 7)), (2, (2, 8)), (3, (3, 1))])
+def test_the_position_in_a_stream_belongs_to_one_master(epoch, expected):
+    status = JobStatus("job", "", Progress(), (), 0, None, None, epoch=epoch, ready=(part(0),))
+    position, parts = take_ready(status, StreamPosition(2, 7))
+    assert position == StreamPosition(*expected)
+    assert parts == (() if epoch == 1 else status.ready)

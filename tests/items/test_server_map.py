@@ -1,0 +1,221 @@
+"""``server.map`` means what the built-in ``map`` means."""
+
+import io
+import itertools
+import math
+import os
+import random
+import sys
+from pathlib import Path
+
+import pytest
+from waiting import eventually
+
+from map_reduce import Options, ServerInterface
+from map_reduce.client import progress_bar
+from map_reduce.client.items import mapping, open_run
+from map_reduce.errors import (
+    ConfigError,
+    FunctionError,
+    InputTypeError,
+    MapError,
+    MapReduceWarning,
+    TaskTimeoutError,
+    WorkerDiedError,
+)
+
+WAYS = {
+    "open job": {},
+    "limits": {"concurrency": 4},
+    "cache": {"options": Options(cache=True)},
+}
+each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+
+
+def results_before(error, results):
+    got = []
+    with pytest.raises(error) as caught:
+        got += results
+    return got, caught.value
+
+
+@each_way
+def test_results_come_in_the_order_of_the_items(server, way):
+    assert list(server.map(lambda n: n * n, range(3000), **way)) == [n * n for n in range(3000)]
+
+
+@each_way
+def test_several_iterables_end_with_the_shortest(server, way):
+    assert list(server.map(pow, itertools.count(), [2, 3, 4], **way)) == [0, 1, 16]
+
+
+@each_way
+def test_no_items_give_no_results(server, way):
+    assert list(server.map(str, [], **way)) == []
+
+
+@each_way
+@pytest.mark.parametrize("items", [[Path("a.txt")], "a.txt", {"key": 1}, b"ab"], ids=repr)
+def test_items_are_never_files_or_pairs(server, items, way):
+    assert list(server.map(repr, items, **way)) == list(map(repr, items))
+
+
+def test_an_async_function_gets_several_arguments(server):
+    async def add(left, right):
+        return left + right
+
+    assert list(server.map(add, [1, 2], [10, 20])) == [11, 22]
+
+
+def test_an_item_that_a_generator_changes_later_arrives_as_it_was(server):
+    def rows():
+        row = {}
+        for row["n"] in range(500):
+            yield row
+
+    assert list(server.map(lambda row: row["n"], rows())) == list(range(500))
+
+
+def test_an_endless_input_is_read_only_a_little_ahead_and_leaving_cancels(server):
+    numbers = itertools.count()
+    results = server.map(abs, numbers)
+    assert list(itertools.islice(results, 3)) == [0, 1, 2]
+    assert next(numbers) < 1000
+    results.close()
+    eventually(lambda: not server.jobs())
+
+
+def test_a_slow_item_holds_back_only_the_order(server, gate):
+    wait, path = gate.waiter(), gate.path
+
+    def work(number):
+        if number == 999:
+            path.touch()
+        return wait() if number == 0 else number
+
+    assert list(server.map(work, range(1000))) == [True, *range(1, 1000)]
+
+
+def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatch):
+    monkeypatch.setattr(mapping, "WAITING_BYTES_MAX", 1)
+    wait, numbers, seen = gate.waiter(), itertools.count(), []
+    has_room = mapping._MapLoop._has_room
+
+    def open_when_full(loop):
+        if loop._waiting_bytes and loop._run.batches_in_flight == 1 and not has_room(loop):
+            seen.append(loop._run.items_added)
+            gate.open()
+        return has_room(loop)
+
+    monkeypatch.setattr(mapping._MapLoop, "_has_room", open_when_full)
+    assert next(server.map(lambda n: n or wait(), numbers)) is True
+    assert seen[0] < 100
+
+
+def test_unordered_results_come_as_they_are_ready(server, gate):
+    wait, got = gate.waiter(), []
+    for result in server.map(lambda n: n or wait(), range(100), ordered=False):
+        got.append(result)
+        if len(got) == 99:
+            gate.open()
+    assert got[-1] is True
+    assert sorted(got[:-1]) == list(range(1, 100))
+
+
+@each_way
+def test_an_error_comes_in_the_place_of_its_item(server, way):
+    got, error = results_before(
+        MapError, server.map(lambda n: n + 0 // (n - 700), range(900), **way)
+    )
+    assert got == list(range(700))
+    assert "at item 700" in str(error)
+
+
+def test_the_first_bad_item_decides_even_if_a_later_one_fails_sooner(server, gate):
+    wait, path = gate.waiter(), gate.path
+
+    def work(number):
+        if number == 0:
+            raise KeyError(wait())
+        path.touch()
+        raise ValueError
+
+    _, error = results_before(MapError, server.map(work, range(2)))
+    assert "KeyError: True" in str(error)
+
+
+def test_a_crash_comes_in_the_place_of_its_item(server):
+    results = server.map(lambda n: os._exit(1) if n == 300 else n, range(500))
+    assert results_before(WorkerDiedError, results)[0] == list(range(300))
+
+
+def test_an_error_of_the_input_comes_after_the_results_before_it(server):
+    items = (10 // n for n in (5, 2, 0, 1))
+    assert results_before(ZeroDivisionError, server.map(str, items))[0] == ["2", "5"]
+
+
+def test_bad_items_can_be_left_out(server):
+    with pytest.warns(MapReduceWarning, match="1 bad record was left out"):
+        results = list(server.map(int, ["1", "x", "3"], options=Options(on_bad_record="skip")))
+    assert results == [1, 3]
+
+
+def test_a_seed_gives_the_numbers_of_a_pipeline(server):
+    def draw(_):
+        return random.random()
+
+    options = Options(seed=7)
+    expected = server.read(range(200), options=options).map(draw).collect()
+    assert list(server.map(draw, iter(range(200)), options=options)) == expected
+
+
+def test_a_long_run_is_divided_among_jobs_that_are_deleted(server, monkeypatch):
+    monkeypatch.setattr(open_run, "SPLITS_PER_JOB", 5)
+    assert list(server.map(bin, range(200))) == [*map(bin, range(200))]
+    eventually(lambda: not server.jobs())
+    phases = [job.phase for job in server.history() if job.name == "map(bin)"]
+    assert len(phases) > 1
+    assert set(phases) == {"done"}
+
+
+def test_calls_have_no_time_limit_unless_the_options_set_one(gate, monkeypatch):
+    monkeypatch.setenv("MR_MAX_TASK_TIMEOUT", "0.1")
+    wait = gate.waiter()
+
+    def linger(seconds):
+        import threading
+
+        return threading.Event().wait(seconds)
+
+    with ServerInterface(slots=1, quiet=True) as server:
+        assert list(server.map(linger, [1.0])) == [False]
+        unlimited = server.read([1.0], options=Options(timeout_s=math.inf))
+        assert unlimited.map(linger).collect() == [False]
+        with pytest.raises(TaskTimeoutError):
+            list(server.map(lambda _: wait(), [0], options=Options(timeout_s=0.1)))
+
+
+def test_the_progress_bar_counts_items_and_shows_the_time_left(monkeypatch):
+    monkeypatch.setattr(progress_bar, "BAR_DELAY_S", 0.0)
+    monkeypatch.setattr(progress_bar, "REDRAW_S_MIN", 0.0)
+    monkeypatch.setattr(sys, "stderr", shown := io.StringIO())
+    with ServerInterface(slots=1, quiet=True, progress=True) as server:
+        list(server.map(abs, range(50)))
+    assert "100%, map, 50 records" in shown.getvalue()
+    assert "s left" in shown.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "keywords", "error", "text"),
+    [
+        ((3, [1]), {}, FunctionError, "map needs a function"),
+        ((abs,), {}, InputTypeError, "needs the items after the function"),
+        ((abs, 3), {}, InputTypeError, "not int"),
+        ((abs, [1]), {"rate": "fast"}, ConfigError, "rate"),
+        ((abs, [1]), {"options": {}}, ConfigError, "Options"),
+    ],
+    ids=["function", "no items", "no iterable", "rate", "options"],
+)
+def test_arguments_are_checked_before_the_loop(server, arguments, keywords, error, text):
+    with pytest.raises(error, match=text):
+        server.map(*arguments, **keywords)
