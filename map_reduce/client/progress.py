@@ -169,6 +169,13 @@ class JobProgress(NamedTuple):
         ``in_flight`` and ``waiting`` for the rate, and those ``started`` and ``retried`` so far."""
         return None
 
+    @staticmethod
+    def of_items(done: int, total: int | None, elapsed_s: float) -> JobProgress:
+        """Return the progress of a run that has mapped so many items at an even pace."""
+        fraction = min(1.0, done / total) if total else 0.0
+        left_s = elapsed_s * (1 - fraction) / fraction if fraction else None
+        return JobProgress("map", 0, 0, done, 0, 0, elapsed_s, fraction, left_s)
+
     @classmethod
     def of(cls, progress: Progress) -> JobProgress:
         fraction, stages = progress.fraction, list_stages(progress)

@@ -196,7 +196,8 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     and that output was lost or of no use. ``input``: the split's input among those of its stage,
     or of its job if that has a seed.
     ``cache``: set if its output is taken from the cache, or stored there. ``calls``: set if its
-    function has a concurrency, a rate or retries.
+    function has a concurrency, a rate or retries. ``stores_soon``: its records are slow, and a loop
+    that can end at any time takes their results, so the cache gets each one without delay.
     """
 
     split: Split
@@ -209,6 +210,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     input: Count = 0
     cache: CacheWork | None = None
     calls: CallWork | None = None
+    stores_soon: bool = False
 
 
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):

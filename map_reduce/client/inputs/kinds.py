@@ -5,7 +5,7 @@ An input is either items in this process, or files, or splits that are already i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,15 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.errors import FunctionError
-from map_reduce.messages import BlockRef, BlockText, FileText, Split, TextFormat, UnreadFile
+from map_reduce.messages import (
+    BlockRef,
+    BlockText,
+    FileText,
+    InlineItems,
+    Split,
+    TextFormat,
+    UnreadFile,
+)
 from map_reduce.messages.splits import CellRules
 
 if TYPE_CHECKING:
@@ -30,7 +38,8 @@ class ItemInput(msgspec.Struct, frozen=True):
 
     An iterator among them can be read only once. ``is_stable``: no item changes once it is yielded.
     Each split gets a ``multiple`` of this many items, if they fit. ``begins_singly``: the first
-    splits are short, so that their results wait for no other items.
+    splits are short, so that their results wait for no other items. ``chunks``: the items, if they
+    are pickled and cut already; ``records`` is empty then.
     """
 
     records: Iterable[Any]
@@ -39,6 +48,7 @@ class ItemInput(msgspec.Struct, frozen=True):
     is_stable: bool = False
     multiple: int = 1
     begins_singly: bool = False
+    chunks: Sequence[InlineItems] = ()
 
 
 class FileInput(msgspec.Struct, frozen=True):

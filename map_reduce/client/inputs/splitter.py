@@ -210,11 +210,11 @@ class InputSplitter:
         """Yield the chunks; if they are stable, add the content of each to ``contents``."""
         items_per_chunk = self._session.cluster.items_per_chunk
         if not self._stable:
-            yield from item_chunks(source, self._slots, items_per_chunk)
+            yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)
             return
         from map_reduce.client.inputs.stable import item_parts
 
-        for chunk in item_parts.stable_chunks(source, items_per_chunk):
+        for chunk in source.chunks or item_parts.stable_chunks(source, items_per_chunk):
             contents.append(item_parts.describe_chunk(chunk))
             yield chunk
 

@@ -1,7 +1,7 @@
 """Implements ``server.map``: a pipeline of one step, whose results stream.
 
 The items go to an open run (``open_run.py``) a little ahead of the loop that takes the results. A
-cache, limits for calls and a share of bad records need a job that knows its input from the start.
+cache, limits for calls and a share of bad records need jobs that know their input (``windows.py``).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from map_reduce.client.items.open_run import ItemResults, OpenRun
 from map_reduce.client.items.pacing import BatchPacer
 from map_reduce.client.pipeline import collection
 from map_reduce.client.pipeline.arguments import check_function, name_call
+from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
@@ -63,18 +64,24 @@ def map_items(
         function = partial(spread, function)
     options = without_time_limit(options)
 
-    def build(data: ItemInput) -> collection.Pipeline[Any]:
+    def build(data: ItemInput, options: Options) -> collection.Pipeline[Any]:
         mapped = collection.read(runner, data, options).map(function, **limits)
         return collection.Pipeline(runner, replace(mapped._step, name=name), options)
 
-    empty = build(ItemInput((), keyed=False, length=length))
-    has_calls = isinstance(getattr(empty._step, "operation", None), plan.CallItems)
-    if has_calls or options.cache or (options.skip and options.skip.share is not None):
-        items = _zip_items(iterables, singly=False)
-        whole = build(ItemInput(items, keyed=False, length=length, is_stable=True))
-        return whole.stream(ordered=ordered)
-    run = OpenRun(partial(empty._start_to_stream, "iteration", name, is_open=True))
-    items, bar = _zip_items(iterables, singly=True), ProgressBar(name, runner.show_progress)
+    empty = build(ItemInput((), keyed=False, length=length), options)
+    calls = getattr(empty._step, "operation", None)
+    policy = calls.policy if isinstance(calls, plan.CallItems) else None
+    if policy is not None or options.cache or (options.skip and options.skip.share is not None):
+        from map_reduce.client.items import windows
+
+        def start(data: ItemInput, options: Options) -> PipelineHandle[Any]:
+            return build(data, options)._start_for_loop(name)
+
+        loop = windows.WindowLoop(start, options, length, policy.rate_per_s if policy else 0.0)
+        new_bar = partial(windows.WindowBar, name, runner.show_progress, length)
+        return loop.results(iterables, runner.session.cluster.items_per_chunk, new_bar, ordered)
+    run = OpenRun(partial(empty._start_for_loop, name, is_open=True))
+    items, bar = _zip_items(iterables), ProgressBar(name, runner.show_progress)
     return _MapLoop(run, items, length, runner.session.capacity()[0], bar).results(ordered)
 
 
@@ -100,8 +107,8 @@ def _count_items(iterables: Sequence[Iterable[Any]]) -> int | None:
     return min(lengths) if len(lengths) == len(iterables) else None
 
 
-def _zip_items(iterables: Sequence[Iterable[Any]], *, singly: bool) -> Iterator[Any]:
-    iterators = [stable_items(iterable, singly=singly) for iterable in iterables]
+def _zip_items(iterables: Sequence[Iterable[Any]]) -> Iterator[Any]:
+    iterators = [stable_items(iterable, singly=True) for iterable in iterables]
     return iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
 
 
@@ -179,10 +186,8 @@ class _MapLoop:
         return read_s
 
     def _show_progress(self) -> None:
-        done, total, elapsed_s = self._items_done, self._length, time.monotonic() - self._start_s
-        fraction = min(1.0, done / total) if total else 0.0
-        left_s = elapsed_s * (1 - fraction) / fraction if fraction else None
-        self._bar.show(JobProgress("map", 0, 0, done, 0, 0, elapsed_s, fraction, left_s))
+        elapsed_s = time.monotonic() - self._start_s
+        self._bar.show(JobProgress.of_items(self._items_done, self._length, elapsed_s))
 
 
 def _memory_of(results: ItemResults) -> int:

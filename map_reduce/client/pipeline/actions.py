@@ -112,8 +112,7 @@ class Actions(Generic[T_co]):
         Args:
             ordered: if false, items come as soon as they are ready.
         """
-        handle = self._start_to_stream("iteration")
-        handle._outlives = False
+        handle = self._start_for_loop()
         try:
             yield from handle.stream(ordered=ordered)
         finally:
@@ -368,6 +367,13 @@ class Actions(Generic[T_co]):
         with one_run():
             planned = self._plan(action, plan.StoreItems())
             return self._start(planned._replace(streams=True, is_open=is_open), name)
+
+    def _start_for_loop(self, name: str = "", *, is_open: bool = False) -> PipelineHandle[T_co]:
+        """Start a run that only a loop reads. It ends with the script, even if the loop's iterator
+        is never closed."""
+        handle = self._start_to_stream("iteration", name, is_open=is_open)
+        self._runner.end_with_script(handle)
+        return handle
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write the files that a job would write."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from itertools import chain, islice
 from typing import Any, Generic, Literal, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
+from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.fetch import read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
@@ -166,10 +168,12 @@ class PipelineHandle(JobControl, Generic[T]):
             yield from batch
         self._finish()
 
-    def _stream_parts(self, timeout_s: float | None, ordered: bool) -> Iterator[OutputPart]:
+    def _stream_parts(
+        self, timeout_s: float | None, ordered: bool, bar: ProgressBar | None = None
+    ) -> Iterator[OutputPart]:
         """Yield each part once, as soon as it is ready. Raises the job's error in its place."""
         position, order = StreamPosition(), PartOrder(ordered=ordered)
-        with self._monitor.new_bar() as bar:
+        with nullcontext(bar) if bar else self._monitor.new_bar() as bar:
             while not self._monitor.is_released:
                 with self._waiting(timeout_s) as start_s:
                     status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)

@@ -110,9 +110,13 @@ class PipelineRunner:
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
         """Submit a plan whose items only this script uses, and that stay until it ends."""
         handle = self.start(planned, replace(options, result_ttl_s=TTL_S_MAX))
+        self.end_with_script(handle)
+        return handle
+
+    def end_with_script(self, handle: PipelineHandle[Any]) -> None:
+        """Cancel and delete a job when this script ends, also on a cluster."""
         handle._outlives = False
         self._release_at_end(handle)
-        return handle
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""

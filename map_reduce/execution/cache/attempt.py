@@ -53,6 +53,9 @@ from map_reduce.util.user_warnings import join_warnings
 
 PIECE_S = 4.0
 
+PIECE_S_SOON = 0.1
+"""For work that ``stores_soon``."""
+
 
 class MappedPiece(NamedTuple):
     """The outcome of mapping some records.
@@ -200,7 +203,8 @@ class CachedAttempt:
         """Map and store one piece. Returns the record after it, or None at the split's end."""
         tracker, path = self._tracker, self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
-        window.make_piece(PIECE_S, tracker.window.rest, self._counts.bytes_in)
+        piece_s = PIECE_S_SOON if self._work.stores_soon else PIECE_S
+        window.make_piece(piece_s, tracker.window.rest, self._counts.bytes_in)
         tracker.window = window
         self._bad_file.begin_piece()
         work = replace(self._work, first=first, last=last)

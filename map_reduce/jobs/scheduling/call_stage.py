@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling.breaker import CircuitBreaker
 from map_reduce.jobs.scheduling.call_shares import CallShares
-from map_reduce.jobs.scheduling.call_tasks import divide_among_lanes
+from map_reduce.jobs.scheduling.call_tasks import count_streamed_records, divide_among_lanes
 from map_reduce.jobs.scheduling.effects import Allow
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import NodeTable
@@ -59,6 +59,7 @@ class CallStage:
         self._is_taken_over = False
         self._statuses: dict[AttemptId, CallStatus] = {}
         self._started = self._retried = 0
+        self._record_s: float | None = None  # in the last task that has made calls
         self._recent = 0  # calls that have begun under this master
         self._samples: deque[tuple[float, int]] = deque()  # times, and that number at each
 
@@ -67,9 +68,18 @@ class CallStage:
         slots = self._nodes.slots_total
         return min(slots, self.limits.concurrency or slots)
 
+    @property
+    def has_short_tasks(self) -> bool:
+        """Whether each task is cut to :meth:`task_records` when it begins."""
+        stage = self._ledger.stage
+        return bool(stage.streams and stage.records_at_a_time and self.limits.concurrency)
+
+    def task_records(self) -> int:
+        return count_streamed_records(self.limits, max(1, self._lanes), self._record_s)
+
     def divide_tasks(self) -> None:
         """Divide the tasks that have not begun, if slow calls will not divide them."""
-        if self.limits.concurrency:
+        if self.limits.concurrency and not self.has_short_tasks:
             divide_among_lanes(self._ledger, max(1, self._lanes))
 
     def take_over(self, now_s: float) -> None:
@@ -109,6 +119,10 @@ class CallStage:
     def note_output(self, attempt: Attempt, output: MapOutput, now_s: float) -> None:
         """Count the calls that an attempt has made since its last status."""
         self._count(attempt.id, output.counts.calls_started, output.counts.calls_retried)
+        if output.counts.calls_started:
+            self._record_s = output.counts.wall_s / min(
+                output.counts.calls_started, output.counts.records_in or 1
+            )
         if output.streak is not None:
             self.breaker.note(attempt.id, output.streak, now_s)
 

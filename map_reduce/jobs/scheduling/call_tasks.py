@@ -3,6 +3,9 @@
 An attempt has fewer and fewer calls in flight towards its end. So the best is one task for each
 *lane*, that is, for each attempt that runs at a time. Stored parts are first joined into large
 splits, in the same way by every master. These are then divided by the slots that the cluster has.
+
+If the stage streams, the results of a task arrive together. So its tasks take a few seconds, and
+each is cut when it begins. While one ends, the other lanes use its share of the concurrency.
 """
 
 from __future__ import annotations
@@ -11,12 +14,34 @@ import math
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.states import TaskState
+from map_reduce.messages import CallLimits
 
 JOINED_BYTES_MAX = 64 << 20
 """Each attempt fetches its whole split."""
 
 LANE_RECORDS_MIN = 32
 """Fewer records are not worth another process."""
+
+STREAMED_CALLS_S = 4.0
+"""How long a task should take if its results stream."""
+
+ROUNDS_MIN = 4
+"""But it has at least so many times the calls that it makes at once, or its end costs too much."""
+
+
+def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | None) -> int:
+    """Return the number of records for the next task of a stage that streams.
+
+    Args:
+        record_s: the time of the last task, divided by its records; None before the first.
+    """
+    at_once = math.ceil(limits.concurrency / lanes)
+    records: float = at_once
+    if record_s is not None:
+        records = max(at_once * min(at_once, ROUNDS_MIN), STREAMED_CALLS_S / max(record_s, 1e-6))
+    if limits.rate_per_s:
+        records = min(records, STREAMED_CALLS_S * limits.rate_per_s / lanes)
+    return math.ceil(records)
 
 
 def divide_among_lanes(ledger: Ledger, lanes: int) -> None:

@@ -142,6 +142,7 @@ from map_reduce.messages import (
     GivenBack,
     JobSpec,
     MapOutput,
+    MapWork,
     OutputPart,
     Progress,
     ReduceOutput,
@@ -515,14 +516,17 @@ class JobScheduler:
         wanted = self.calls.count_startable(self._waiting_tasks)
         openings = self.calls.shares.openings(wanted, self._now_s)
         for left, (task, node) in zip(range(openings, 0, -1), assigned, strict=False):
-            self.divider.trim(task, self.map_queue, self.nodes.slots_total)
+            if self.calls.has_short_tasks:
+                self.divider.shorten(task, self.calls.task_records(), self.map_queue)
+            else:
+                self.divider.trim(task, self.map_queue, self.nodes.slots_total)
             self._start(task, node, left)
 
     @property
     def _waiting_tasks(self) -> int:
         """How many map tasks wait. Those with slow records will be cut for all slots."""
         waiting = len(self.map_queue)
-        if waiting and self.divider.sizer.is_heavy:
+        if waiting and (self.divider.sizer.is_heavy or (self.calls and self.calls.has_short_tasks)):
             return max(waiting, self.nodes.slots_total)
         return waiting
 
@@ -582,6 +586,9 @@ class JobScheduler:
         work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
             work = self.calls.begin(id_, task, work, openings, self._now_s)
+        is_slow = self.calls is not None or self.divider.sizer.is_heavy
+        if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
+            work = replace(work, stores_soon=True)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         skipping = self.retry_policy.skipping(task, node)

@@ -40,8 +40,15 @@ class TaskDivider:
             return
         if task.settled or (end := task.end) is None:
             return
-        length, waiting = end - task.first, len(queue) + 1
-        records = self.sizer.records(length, waiting, slots)
+        streams = self._ledger.stage.streams
+        records = self.sizer.records(end - task.first, len(queue) + 1, slots, streams=streams)
+        self.shorten(task, records, queue)
+
+    def shorten(self, task: Task, records: int, queue: TaskQueue) -> None:
+        """Let a task keep about so many records; more if the ledger lacks room for such tasks."""
+        if not isinstance(task, MapTask) or task.settled or task.end is None:
+            return
+        length, waiting = task.end - task.first, len(queue) + 1
         if records >= length or not (room := self._ledger.room_for_parts(task)):
             return
         records = max(records, length * waiting // room)

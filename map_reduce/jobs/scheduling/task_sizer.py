@@ -35,6 +35,10 @@ TASK_S_MIN_PER_SLOT = 0.0005
 """The same for each slot of the cluster, because one master handles all tasks."""
 
 
+STREAMED_TASK_S = 0.25
+"""If results stream, tasks should take no longer than this: their results arrive together."""
+
+
 READS_SHARE_MAX = 0.1
 """Reading the split up to a task's first record should take at most this part of its time."""
 
@@ -77,7 +81,7 @@ class TaskSizer:
         if self.record_s and records:
             self.record_s += WEIGHT * (seconds / records - self.record_s)
 
-    def records(self, length: int, waiting: int, slots: int) -> int:
+    def records(self, length: int, waiting: int, slots: int, *, streams: bool = False) -> int:
         """How many of the ``length`` records of a task to give out together.
 
         Args:
@@ -87,6 +91,8 @@ class TaskSizer:
             return length
         task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / READS_SHARE_MAX)
         part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))
+        if streams:
+            part = min(part, int(STREAMED_TASK_S / self.record_s))
         return min(length, max(1, int(task_s / self.record_s), part))
 
     @property

@@ -1,0 +1,165 @@
+"""Runs ``server.map`` as successive jobs, each on a *window* of the items.
+
+A cache, limits for calls and a share of bad records need a job that knows its input from the start.
+A list of usual size is one window. Other inputs get a small one first, and then ever larger ones.
+
+All items are cut into the chunks that the cache knows (``inputs/stable/item_parts.py``), and a
+window is some of these. So the numbers of items and the keys of the cache do not depend on where
+windows end. One job runs at a time, so its concurrency is that of the whole.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.items.chunking import stable_items
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.stable.item_parts import stable_chunks
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.errors import BadRecordsError
+from map_reduce.job import Options, Skip
+from map_reduce.messages import InlineItems
+
+WHOLE_ITEMS_MAX = 100_000
+"""An input whose length is known to be at most this is one window, if its bytes fit."""
+
+FIRST_ITEMS, GROWTH, ITEMS_MAX = 1 << 12, 3, 1 << 22
+"""A window has ``GROWTH`` times the items before it, within these bounds."""
+
+BYTES_MAX = 128 << 20
+
+READ_S_MIN, READ_S_MAX = 0.5, 10.0
+"""A slow input is read for as long as the run has taken so far, within these bounds."""
+
+
+class WindowBar(ProgressBar):
+    """Shows the progress of a window's job as that of all items."""
+
+    def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
+        super().__init__(name, shown)
+        self.window = range(0)
+        self._length = length
+        self._start_s = time.monotonic()
+
+    def show(self, progress: JobProgress) -> None:
+        elapsed_s, window = time.monotonic() - self._start_s, self.window
+        done = window.start + min(len(window), (progress.stages or [progress])[-1].records)
+        overall = JobProgress.of_items(done, self._length, elapsed_s)
+        if self._length and progress.remaining_s is not None and done < window.stop:
+            # The job knows its recent pace, in which items from the cache do not count.
+            item_s = progress.remaining_s / (window.stop - done)
+            overall = overall._replace(remaining_s=item_s * (self._length - done))
+        super().show(overall)
+
+
+class WindowLoop:
+    """Reads the windows, and hands out the results of their jobs.
+
+    Args:
+        start: submits the job for some items.
+        length: the number of items, if it is known.
+        rate_per_s: the limit for calls; 0 if there is none.
+    """
+
+    def __init__(
+        self,
+        start: Callable[[ItemInput, Options], PipelineHandle[Any]],
+        options: Options,
+        length: int | None,
+        rate_per_s: float,
+    ) -> None:
+        self._start = start
+        self._options = options
+        self._length = length
+        self._pause_s = 1 / rate_per_s if rate_per_s else 0.0
+        self._input_error: Exception | None = None
+        self._has_more = True
+        self._items_read = self._skipped = 0
+
+    def results(
+        self,
+        iterables: Sequence[Iterable[Any]],
+        items_per_chunk: int,
+        new_bar: Callable[[], WindowBar],
+        ordered: bool,
+    ) -> Iterator[Any]:
+        """Yield the results. An error of the input is raised after those of the items before it."""
+        began_s, ended_s = time.monotonic(), -math.inf
+        chunks = self._cut(iterables, items_per_chunk)
+        with new_bar() as bar:
+            while window := self._read_window(chunks, time.monotonic() - began_s):
+                bar.window = range(window[0].first_index, self._items_read)
+                time.sleep(max(0.0, ended_s + self._pause_s - time.monotonic()))
+                yield from self._run(window, bar, ordered)
+                ended_s = time.monotonic()
+        if self._input_error is not None:
+            raise self._input_error
+
+    def _cut(
+        self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
+    ) -> Iterator[InlineItems]:
+        iterators = [
+            stable_items(one if type(one) in (list, tuple, range) else self._until_error(one))
+            for one in iterables
+        ]
+        items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
+        data = ItemInput(items, keyed=False, length=self._length, is_stable=True)
+        return self._until_error(stable_chunks(data, items_per_chunk))
+
+    def _until_error(self, items: Iterable[Any]) -> Iterator[Any]:
+        try:
+            for item in items:  # noqa: UP028  `yield from` would close the user's file or generator
+                yield item
+        except Exception as error:  # noqa: BLE001  the user's iterable can raise anything
+            self._input_error = self._input_error or error
+
+    def _read_window(self, chunks: Iterator[InlineItems], elapsed_s: float) -> list[InlineItems]:
+        first, skip = self._items_read, self._options.skip
+        end = first + min(max(FIRST_ITEMS, GROWTH * first), ITEMS_MAX)
+        deadline_s = time.monotonic() + min(max(READ_S_MIN, elapsed_s), READ_S_MAX)
+        if self._length is not None and self._length <= WHOLE_ITEMS_MAX:
+            end, deadline_s = WHOLE_ITEMS_MAX + 1, math.inf
+        elif skip is not None and skip.share not in (None, 1):  # few items say nothing of a share
+            deadline_s = math.inf
+        window, size_bytes = [], 0
+        for chunk in chunks:
+            window.append(chunk)
+            self._items_read += chunk.count
+            size_bytes += len(chunk.data)
+            if self._items_read >= end or size_bytes >= BYTES_MAX or time.monotonic() > deadline_s:
+                break
+        else:
+            self._has_more = False
+        return window
+
+    def _run(self, window: list[InlineItems], bar: WindowBar, ordered: bool) -> Iterator[Any]:
+        options, skip = self._options, self._options.skip
+        is_whole = not (self._has_more or bar.window.start)
+        if skip is not None and skip.share != 1 and not is_whole:
+            options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
+        data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
+        handle = self._start(data, options)
+        try:
+            yield from handle._stream(handle._stream_parts(None, ordered, bar))
+            self._skipped += handle.skipped_total
+        except BadRecordsError as error:
+            if options is not self._options:
+                error.args = (
+                    f"on_bad_record is '{skip}', and {self._skipped:,} items before item "
+                    f"{bar.window.start:,} were left out. Of the next {len(bar.window):,}: {error}",
+                )
+            raise
+        finally:
+            handle.release()
+
+    def _skips_left(self, skip: Skip) -> int:
+        """A share is that of all items or, if their number is unknown, of those read so far."""
+        of_share = int((skip.share or 0) * (self._length or self._items_read))
+        return max(0, (skip.up_to or of_share) - self._skipped)

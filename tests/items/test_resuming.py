@@ -1,0 +1,118 @@
+"""``server.map`` as jobs on windows of its input, short tasks for calls, and runs that go on."""
+
+import itertools
+import random
+import time
+import warnings
+
+import pytest
+
+from map_reduce import Options, origin
+from map_reduce.client.items import windows
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.errors import BadRecordsError, MapError
+
+WAYS = {"limits": {"concurrency": 4}, "cache": {"options": Options(cache=True)}}
+each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+
+
+@pytest.fixture
+def small_windows(monkeypatch):
+    """The windows end before the items 16, 64 and 256."""
+    monkeypatch.setattr(windows, "FIRST_ITEMS", 16)
+    monkeypatch.setattr(windows, "WHOLE_ITEMS_MAX", 16)
+
+
+@each_way
+def test_an_endless_input_is_read_in_windows(server, way, small_windows):
+    numbers = itertools.count()
+    assert list(itertools.islice(server.map(abs, numbers, **way), 20)) == list(range(20))
+    assert next(numbers) == 64
+
+
+def test_a_slow_input_gives_results_before_its_window_is_full(server, monkeypatch):
+    monkeypatch.setattr(windows, "READ_S_MAX", 0.0)
+    numbers = itertools.count()
+    assert next(server.map(abs, numbers, concurrency=2)) == 0
+    assert next(numbers) == 16
+
+
+@each_way
+def test_items_are_numbered_through_all_windows(server, way, small_windows):
+    got = []
+    with pytest.raises(MapError, match="at item 30 "):
+        got += server.map(lambda n: origin().number + 0 // (n - 30), range(10**20), **way)
+    assert got == list(range(30))
+
+
+@pytest.mark.parametrize("cache", [False, True])
+def test_random_numbers_do_not_depend_on_windows(server, cache, small_windows):
+    def draw(_):
+        return random.random()
+
+    way = {"options": Options(seed=1, cache=cache), "retry": None if cache else 2}
+    expected = list(server.map(draw, [0] * 40, options=Options(seed=1)))
+    assert list(server.map(draw, [0] * 40, **way)) == expected
+
+
+@pytest.mark.parametrize("count", [3, 20])
+def test_an_error_of_the_input_follows_the_results_before_it(server, count, small_windows):
+    got = []
+    with pytest.raises(ZeroDivisionError):
+        got += server.map(abs, (n + 0 // (n - count) for n in range(99)), concurrency=2)
+    assert got == list(range(count))
+
+
+@pytest.mark.parametrize(("limit", "fails"), [("skip:3", True), ("skip:4", False), ("skip:10%", False)])
+def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, small_windows):
+    options = Options(on_bad_record=limit)
+    results = server.map(lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options, concurrency=1)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        if fails:
+            with pytest.raises(BadRecordsError, match="2 items before item 16"):
+                list(results)
+        else:
+            assert len(list(results)) == 36
+
+
+def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
+    clock, pauses = time.monotonic, []
+
+    class Time:
+        sleep = pauses.append
+        monotonic = staticmethod(lambda now=clock(): now)
+
+    monkeypatch.setattr(windows, "time", Time)
+    assert len(list(server.map(abs, range(20), rate="500/s"))) == 20
+    assert pauses == [0, pytest.approx(0.002, abs=1e-6)]
+
+
+def test_results_of_calls_arrive_while_later_calls_run(server, gate):
+    wait, got = gate.waiter(), []
+    for result in server.read(range(20)).map(lambda n: n < 2 or wait(), concurrency=4):
+        got.append(result)
+        gate.open()
+    assert got == [True] * 20
+
+
+@each_way
+def test_a_longer_list_reuses_the_results_that_a_left_loop_has_got(server, way):
+    way = {**way, "options": Options(cache=True)}
+    items = [f"{random.random()} {n}" for n in range(40)]
+
+    def draw(item):
+        return random.SystemRandom().random()
+
+    first = list(itertools.islice(server.map(draw, items[:36], **way), 36))
+    assert list(server.map(draw, items, **way))[:36] == first
+
+
+def test_the_bar_counts_the_items_of_all_windows(monkeypatch):
+    shown = []
+    monkeypatch.setattr(ProgressBar, "show", lambda _, progress: shown.append(progress))
+    bar = windows.WindowBar("map", True, 1000)
+    bar.window = range(100, 400)
+    bar.show(JobProgress("map", 0, 0, 150, 0, 0, 1.0, 0.5, 3.0))
+    assert (shown[0].records, shown[0].fraction, shown[0].remaining_s) == (250, 0.25, 15.0)
