@@ -561,6 +561,7 @@ def _at_exit(
 ) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
+        started = [job for job in list(started) if job._outlives]  # nobody waits for the others
         interrupt = getattr(sys, "last_value", None)
         if isinstance(interrupt, KeyboardInterrupt) and not session.is_embedded and session.is_open:
             _on_interrupt(session, interrupt, started)

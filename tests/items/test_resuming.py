@@ -64,10 +64,14 @@ def test_an_error_of_the_input_follows_the_results_before_it(server, count, smal
     assert got == list(range(count))
 
 
-@pytest.mark.parametrize(("limit", "fails"), [("skip:3", True), ("skip:4", False), ("skip:10%", False)])
+@pytest.mark.parametrize(
+    ("limit", "fails"), [("skip:3", True), ("skip:4", False), ("skip:10%", False)]
+)
 def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, small_windows):
     options = Options(on_bad_record=limit)
-    results = server.map(lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options, concurrency=1)
+    results = server.map(
+        lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options, concurrency=1
+    )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         if fails:

@@ -79,7 +79,10 @@ def map_items(
 
         loop = windows.WindowLoop(start, options, length, policy.rate_per_s if policy else 0.0)
         new_bar = partial(windows.WindowBar, name, runner.show_progress, length)
-        return loop.results(iterables, runner.session.cluster.items_per_chunk, new_bar, ordered)
+        # The cache knows calls by their items, and other results by their chunks. A longer list
+        # changes its last chunk, so chunks are as short as they can be.
+        chunk_items = runner.session.cluster.items_per_chunk if policy else 1
+        return loop.results(iterables, chunk_items, new_bar, ordered)
     run = OpenRun(partial(empty._start_for_loop, name, is_open=True))
     items, bar = _zip_items(iterables), ProgressBar(name, runner.show_progress)
     return _MapLoop(run, items, length, runner.session.capacity()[0], bar).results(ordered)

@@ -105,10 +105,11 @@ class WindowLoop:
     def _cut(
         self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
     ) -> Iterator[InlineItems]:
-        iterators = [
-            stable_items(one if type(one) in (list, tuple, range) else self._until_error(one))
+        sources = (
+            one if type(one) in (list, tuple, range) else self._until_error(one)
             for one in iterables
-        ]
+        )
+        iterators = [stable_items(source, singly=items_per_chunk == 1) for source in sources]
         items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
         data = ItemInput(items, keyed=False, length=self._length, is_stable=True)
         return self._until_error(stable_chunks(data, items_per_chunk))
