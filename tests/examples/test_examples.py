@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -60,13 +61,31 @@ def test_clean_posts_saves_the_posts_with_text_in_their_order(clone):
     assert posts[2]["text"] == "The tomatoes need sun and water and a lot more sun"
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in PIPELINES])
+@pytest.mark.parametrize(
+    "name", [name for name in NAMES if name not in (*PIPELINES, "simulate_queue")]
+)
 def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
     done = run(name, "--file", "no_such.txt", cwd=tmp_path)
     assert done.returncode == 1
     assert done.stdout == ""
     assert f"{name}: no file 'no_such.txt'" in done.stderr
     assert "Traceback" not in done.stderr
+
+
+def test_a_simulation_that_is_interrupted_and_resumed_prints_the_same_table(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with subprocess.Popen(
+        [sys.executable, EXAMPLES / "simulate_queue.py"],
+        env={**os.environ, "PYTHONPATH": str(REPOSITORY)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    ) as first:
+        assert first.stdout.readline()
+        first.send_signal(signal.SIGINT)
+        first.communicate(timeout=60)
+    assert any((tmp_path / "cache").rglob("keys/*/0-*"))
+    expected = (EXAMPLES / "expected" / "simulate_queue.txt").read_text()
+    assert output("simulate_queue", cwd=tmp_path) == expected
 
 
 STAND_IN = """

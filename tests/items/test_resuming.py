@@ -2,7 +2,6 @@
 
 import itertools
 import random
-import time
 import warnings
 
 import pytest
@@ -82,11 +81,11 @@ def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, s
 
 
 def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
-    clock, pauses = time.monotonic, []
+    pauses = []
 
     class Time:
         sleep = pauses.append
-        monotonic = staticmethod(lambda now=clock(): now)
+        monotonic = staticmethod(lambda: 0.0)
 
     monkeypatch.setattr(windows, "time", Time)
     assert len(list(server.map(abs, range(20), rate="500/s"))) == 20

@@ -93,7 +93,8 @@ class WindowLoop:
         """Yield the results. An error of the input is raised after those of the items before it."""
         began_s, ended_s = time.monotonic(), -math.inf
         chunks = self._cut(iterables, items_per_chunk)
-        with new_bar() as bar:
+        bar = new_bar()
+        with bar:
             while window := self._read_window(chunks, time.monotonic() - began_s):
                 bar.window = range(window[0].first_index, self._items_read)
                 time.sleep(max(0.0, ended_s + self._pause_s - time.monotonic()))
