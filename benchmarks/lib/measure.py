@@ -168,6 +168,12 @@ def run(command: Sequence[str], env: Mapping[str, str], timeout_s: float = TIMEO
         return output
 
 
+def has(python: str, package: str, env: Mapping[str, str]) -> bool:
+    """Return whether an interpreter has a package."""
+    code = f"import importlib.util; print(importlib.util.find_spec({package!r}) is not None)"
+    return run([python, "-c", code], env).strip() == "True"
+
+
 def compete(
     contenders: Sequence[Contender], rounds: int, env: Mapping[str, str]
 ) -> dict[str, Timings]:

@@ -59,11 +59,6 @@ def removing_output(folder: Path, env: Mapping[str, str]) -> Iterator[None]:
         shutil.rmtree(folder / "out", ignore_errors=True)
 
 
-def has_dask(python: str, env: Mapping[str, str]) -> bool:
-    code = "import importlib.util; print(importlib.util.find_spec('dask') is not None)"
-    return measure.run([python, "-c", code], env).strip() == "True"
-
-
 def print_results(job: str, records: Mapping[str, Timings]) -> bool:
     """Print a table; return whether all contenders have given the same answer."""
     finished = {name: record for name, record in records.items() if not record.failure}
@@ -117,7 +112,7 @@ def main() -> None:
     print(f"Pipelines at {flags.scale:g} times the usual sizes, {flags.rounds} rounds")
     print(measure.describe_machine())
     with measure.isolated_environment() as env:
-        if DASK not in flags.without and not has_dask(flags.peers_python, env):
+        if DASK not in flags.without and not measure.has(flags.peers_python, "dask", env):
             print(f"{DASK} is left out: {flags.peers_python} does not have Dask")
             flags.without.append(DASK)
         agreements = [compare(job, flags, env) for job in flags.jobs]
