@@ -39,6 +39,13 @@ MISSING_S_MAX = 5.0
 """How long a job waits for nodes before the user is told: one that restarts is back by then."""
 
 
+class _Troubles:
+    """Since when no node has answered, and since when the job waits for nodes."""
+
+    lost_since_s: float | None = None
+    blocked_since_s: float | None = None
+
+
 class JobMonitor:
     """Asks for the status of a job, waits for its end, and remembers its final status.
 
@@ -67,6 +74,7 @@ class JobMonitor:
         self._job_id = submitted.job_id
         self._name = name
         self._show_progress = show_progress
+        self._stream_troubles = _Troubles()
         self._inputs = list(inputs)
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
@@ -167,8 +175,8 @@ class JobMonitor:
             JobLostError: no node has answered for too long, or the session was closed.
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
-        lost_since_s: float | None = None  # since when no node has answered
-        blocked_since_s: float | None = None  # since when the job waits for nodes
+        # The reader of a stream waits in short turns, so their troubles add up.
+        troubles = _Troubles() if position is None else self._stream_troubles
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
@@ -181,30 +189,30 @@ class JobMonitor:
                     status = self.status(hold_s=hold_s, position=position)
                 except (ClusterError, JobLostError) as error:
                     now_s = time.monotonic()
-                    lost_since_s = lost_since_s or now_s
+                    troubles.lost_since_s = troubles.lost_since_s or now_s
                     if self._session.is_closed:
                         raise JobLostError(self._closed_message()) from error
                     is_silent = self._session.peers.silences > silences
                     limit_s = CLUSTER_SILENT_S if is_silent else JOB_LOST_S
-                    if now_s - lost_since_s > limit_s or not self._session.is_open:
+                    if now_s - troubles.lost_since_s > limit_s or not self._session.is_open:
                         raise JobLostError(
                             f"job {self._job_id} could not be reached for "
-                            f"{now_s - lost_since_s:.0f} s ({error})"
+                            f"{now_s - troubles.lost_since_s:.0f} s ({error})"
                         ) from error
                 else:
-                    lost_since_s = None
+                    troubles.lost_since_s = None
                     if status.progress.phase in ENDED:
                         return status
                     if position is not None and _is_beyond(status, position):
                         bar.show(JobProgress.of(status.progress))
                         return status
                     if not status.waiting_for:
-                        blocked_since_s = None
-                    elif blocked_since_s is None:
-                        blocked_since_s = now_s
-                    elif now_s - blocked_since_s > MISSING_S_MAX:
+                        troubles.blocked_since_s = None
+                    elif troubles.blocked_since_s is None:
+                        troubles.blocked_since_s = now_s
+                    elif now_s - troubles.blocked_since_s > MISSING_S_MAX:
                         self._warn_of_missing_nodes(status, bar)
-                        blocked_since_s = math.inf  # warn only once
+                        troubles.blocked_since_s = math.inf  # warn only once
                     bar.show(JobProgress.of(status.progress))
                     self._session.follow_members()
                 now_s = time.monotonic()

@@ -8,9 +8,12 @@ event. Both raise AssertionError with the problem and its task or node.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from operator import add
 from typing import Any
+
+from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import Committed, Event, TakenOver
@@ -18,6 +21,7 @@ from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.speculation import backups_max
 from map_reduce.jobs.scheduling.states import JobPhase, TaskState
 from map_reduce.jobs.scheduling.stored import FailureHistory, FinalWin, JobEnd, MapWin
+from map_reduce.jobs.scheduling.streaming import PartStream
 from map_reduce.jobs.scheduling.task_queue import NodeConstraints
 from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
@@ -74,12 +78,19 @@ def _check_tasks(scheduler: JobScheduler) -> None:
     in_flight: dict[Task, list[Attempt]] = {}
     for attempt in scheduler.attempts.values():
         in_flight.setdefault(attempt.task, []).append(attempt)
+    is_failing = scheduler.stream is not None and scheduler.stream.failure is not None
+    is_given_up = False  # the task at which a stream fails, and all later ones
     for task in _tasks(scheduler):
         name = f"{task.phase} task {task.index}"
         running = in_flight.get(task, [])
         assert tuple(running) == task.attempts, f"{name} has other attempts than are in flight"
         on = [attempt.node for attempt in running]
         assert len(set(on)) == len(on) <= 2, f"{name} has more than a backup, or on its own node"
+        goes_on = bool(running) or task in waiting
+        is_given_up = is_given_up or (is_failing and not goes_on and task.winner is None)
+        if is_given_up:
+            assert scheduler.ending or not goes_on, f"{name} goes on after an earlier failure"
+            continue
         if task.state is TaskState.RUNNING:
             assert scheduler.ending or running, f"{name} runs without an attempt"
         else:
@@ -188,6 +199,28 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
                 )
 
 
+class ListedParts:
+    """The parts that any master of a job has listed for a client, who may have handed them out."""
+
+    def __init__(self) -> None:
+        self.parts: dict[tuple[int, int], OutputPart] = {}
+        self._epochs: dict[tuple[int, int], int] = {}  # the earliest that has listed each
+
+    def check(self, stream: PartStream, epoch: int) -> None:
+        """Check that a master lists what earlier ones did, and nothing that contradicts another."""
+        ready = {part.span.place: part for part in stream.ready if part.span is not None}
+        assert len(ready) == len(stream.ready), "a part is listed twice, or without its place"
+        for place, part in ready.items():
+            assert self.parts.setdefault(place, part) == part, f"the part at {place} has changed"
+            self._epochs[place] = min(epoch, self._epochs.get(place, epoch))
+        for place, earliest in self._epochs.items():
+            assert place in ready or earliest >= epoch, f"the part at {place} is gone"
+        for place, later in pairwise(sorted(self.parts)):
+            span = self.parts[place].span
+            assert span is not None
+            assert span.next_place <= later, f"the part at {place} overlaps the next one"
+
+
 class WrittenLedger:
     """The written records of a job, from which another master can continue."""
 
@@ -223,8 +256,15 @@ class SchedulerCheck:
     """Checks a scheduler's changes. Call :meth:`step` after every event, and :meth:`written` before
     it learns that a batch was written. :attr:`ledger` is what another master would then find."""
 
-    def __init__(self, scheduler: JobScheduler, ledger: WrittenLedger | None = None) -> None:
+    def __init__(
+        self,
+        scheduler: JobScheduler,
+        ledger: WrittenLedger | None = None,
+        listed: ListedParts | None = None,
+    ) -> None:
         self._scheduler = scheduler
+        begins_anew = scheduler.ledger.stage.is_open
+        self.listed = ListedParts() if listed is None or begins_anew else listed
         self._started: dict[tuple[str, int, int], int] = {}  # number of attempts at each task
         self._reduced: set[tuple[int, int]] = set()  # map tasks whose outputs a reduce task had
         self._finals: dict[int, tuple[AttemptId | None, OutputPart | None]] = {}
@@ -262,13 +302,21 @@ class SchedulerCheck:
                     assert ending == self.ledger.ending, "the end is told before it is written"
                     finished = ending.failure is None
                     assert finished == (self._scheduler.phase is JobPhase.DONE)
-                    if finished:
-                        parts = _parts_of_tasks(self._scheduler)
-                        assert ending.parts == parts, "the parts are not those of all tasks"
+                    if finished and not self._scheduler.ledger.stage.is_open:
+                        self._check_result(ending.parts)
         assert self._over == self._scheduler.phase.ended, "the end was not told"
+        if self._scheduler.stream is not None:
+            self.listed.check(self._scheduler.stream, self._scheduler.epoch)
         self._check_commits()
         self._check_progress(now_s)
         check(self._scheduler)
+
+    def _check_result(self, parts: tuple[OutputPart, ...]) -> None:
+        plain = tuple(replace(part, span=None) for part in parts)
+        assert plain == _parts_of_tasks(self._scheduler), "the parts are not those of all tasks"
+        if self._scheduler.stream is not None:
+            for place, part in self.listed.parts.items():
+                assert part in parts, f"the part at {place} is not in the result"
 
     def _check_start(self, start: Start) -> None:
         id_ = start.attempt
@@ -345,17 +393,21 @@ class CheckedScheduler(ObservedScheduler):
 
     Args:
         problems: a list for what it finds.
+        listed: by all masters of the job.
     """
 
-    def __init__(self, problems: list[str], spec: JobSpec, **settings: Any) -> None:
+    def __init__(
+        self, problems: list[str], listed: ListedParts, spec: JobSpec, **settings: Any
+    ) -> None:
         super().__init__(spec, **settings)
         self._problems = problems
+        self._listed = listed
         self._check: SchedulerCheck | None = None
         self._batch: Commit | None = None
 
     def handle(self, event: Event, now_s: float) -> tuple[SchedulerEffect, ...]:
         if self._check is None:
-            self._check = SchedulerCheck(self, _initial_ledger(event))
+            self._check = SchedulerCheck(self, _initial_ledger(event), self._listed)
         try:
             if isinstance(event, Committed) and self._batch is not None:
                 self._check.written(self._batch)
@@ -378,8 +430,11 @@ def _initial_ledger(event: Event) -> WrittenLedger:
     return ledger
 
 
+@dataclass
 class CheckedCluster(SimulatedCluster):
     """A cluster whose masters check their schedulers."""
 
+    listed_parts: ListedParts = field(default_factory=ListedParts)
+
     def create_scheduler(self, spec: JobSpec, **settings: Any) -> ObservedScheduler:
-        return CheckedScheduler(self.problems, spec, **settings)
+        return CheckedScheduler(self.problems, self.listed_parts, spec, **settings)

@@ -10,7 +10,7 @@ import msgspec
 
 from map_reduce.jobs.executor import kept_outcomes, state
 from map_reduce.jobs.master import job_watch, journal, watcher
-from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler, stages
+from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler, stages, streaming
 from map_reduce.jobs.scheduling.effects import Finish
 from map_reduce.messages import AttemptId, MapWork
 from map_reduce.records import lease
@@ -86,6 +86,10 @@ def _deleting_all_outputs(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda self, has_ended: original(self, has_ended=True)
 
 
+def _listing_at_once(self: Any, task: Any, is_ready: bool) -> None:
+    self.ready.append(streaming.part_with_span(task))
+
+
 def _without_stage_ends(self: Any) -> Any:
     yield from ()
     return []
@@ -146,6 +150,13 @@ STAGE_MUTANTS: dict[str, JobMutant] = {
 }
 """Mutants that only pipelines show; ``tests/pipeline`` runs them."""
 
+STREAM_MUTANTS: dict[str, JobMutant] = {
+    "a-part-is-listed-before-it-is-written": JobMutant(
+        streaming.PartStream, "add", _listing_at_once
+    ),
+}
+"""Mutants that only a stage which streams shows."""
+
 
 @contextmanager
 def mutated(name: str | None) -> Iterator[None]:
@@ -153,7 +164,7 @@ def mutated(name: str | None) -> Iterator[None]:
     if name is None:
         yield
         return
-    owner, attribute, new = (MUTANTS | STAGE_MUTANTS)[name]
+    owner, attribute, new = (MUTANTS | STAGE_MUTANTS | STREAM_MUTANTS)[name]
     original = owner.__dict__[attribute]
     setattr(owner, attribute, new)
     try:

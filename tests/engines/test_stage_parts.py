@@ -14,6 +14,7 @@ from engines_here import Threads
 from map_reduce import ServerInterface, counter
 from map_reduce.engines import Returned, opening, size
 from map_reduce.errors import BlockMissingError
+from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.util.scratch import remove_abandoned
 
 pytestmark = pytest.mark.long
@@ -137,7 +138,7 @@ def test_sorts_and_broadcasts_read_parts_in_the_engine(copying):
         .join(server.read(range(ITEMS)).map(pad), on=lambda pair: pair[0])
         .map(lambda sides: (sides[0][0], len(sides[1][1])))
     )
-    handle = joined.start()
+    handle = joined._run("collect()", StoreItems())  # a stream has its input in the script
     assert handle.result(WAIT_S) == [(n, len(pad(n)[1])) for n in reversed(range(ITEMS))]
     assert any(stage.is_broadcast for stage in handle._monitor.status().progress.stages)
     assert engine.passed_bytes < 0.1 * ITEMS * ITEM_BYTES

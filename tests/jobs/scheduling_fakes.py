@@ -42,6 +42,7 @@ from map_reduce.messages import (
     InlineItems,
     JobAdopted,
     JobSpec,
+    KeptOutput,
     MapOutput,
     MapWork,
     Outcome,
@@ -227,8 +228,10 @@ class FakeCluster:
         if ledger.ending is not None:
             return  # nothing is left to be taken over
         bounds = {"attempts_max": old.limits.attempts_max, "losses_max": old.limits.losses_max}
-        self.scheduler = scheduler_of(old.spec, old.epoch + 1, self.now_s, **bounds)
-        self.watch = SchedulerCheck(self.scheduler, ledger)
+        self.scheduler = scheduler_of(
+            old.spec, old.epoch + 1, self.now_s, stage=old.ledger.stage, **bounds
+        )
+        self.watch = SchedulerCheck(self.scheduler, ledger, self.watch.listed)
         self.starts.clear()
         self.batches.clear()
         self.events.clear()
@@ -326,6 +329,10 @@ class FakeCluster:
             if self.mixed and not work.again and attempt.task % 3 > 0:
                 self.useless.add(name)
             counts = Counts(len(records), 10 * len(records), wall_s=0.05 * len(records))
+            if self.scheduler.ledger.stage.is_map_only:
+                made = json.dumps([name, work.split.first_index, *records]).encode()
+                kept = KeptOutput(OutputPart(len(records), made, None))
+                return MapOutput(name, (0,) * work.partitions, counts, tally, rest, kept=kept)
             return MapOutput(name, sizes, counts, tally, rest)
         assert isinstance(work, ReduceWork | WholeWork)
         sizes = enumerate(sizes_of(0, work.partitions))

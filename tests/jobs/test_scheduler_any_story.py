@@ -2,6 +2,7 @@
 come late, twice and out of order. After every event the invariants hold; when the trouble stops
 the job ends, and if it is done then its result is whole."""
 
+import json
 import math
 
 import msgspec
@@ -23,12 +24,14 @@ from scheduling_fakes import (
 )
 
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Cancel
+from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
     AttemptsRunning,
     Checked,
     Counts,
+    FeedJob,
     GivenBack,
     MapOutput,
     ReduceWork,
@@ -263,10 +266,56 @@ class AnyStory(RuleBasedStateMachine):
             self.cluster.settle()
         event(f"ended {self.cluster.scheduler.phase.value}")
         event(f"{self.cluster.backups} backups")
-        if self.cluster.ending.failure is None and self.cluster.scheduler.spec.splits:
-            self.cluster.check_result()
+        if self.cluster.ending.failure is None:
+            self.check_result()
         for old in self.events:
             self.cluster.feed(old)  # nothing is done any more: the watch would object
+
+    def check_result(self):
+        if self.cluster.scheduler.spec.splits:
+            self.cluster.check_result()
+
+
+class AnyStoryOfAStream(AnyStory):
+    """The only stage streams. If it is open, the client's splits are events like the others."""
+
+    @initialize(splits=st.integers(1, 7), is_open=st.booleans(), slots=st.integers(1, 3))
+    def begin(self, splits, is_open, slots):
+        self.splits = tuple(map(items, range(splits)))
+        spec = job() if is_open else job(*self.splits)
+        stage = StageTasks(1, is_map_only=True, streams=True, is_open=is_open)
+        self.cluster = FakeCluster(scheduler_of(spec, stage=stage))
+        self.lives = 1
+        self.events = []
+        self.cluster.join(member(0), member(1), slots=slots)
+        self.cluster.feed(self.feed_of(0, 2))
+
+    def feed_of(self, first, count):
+        is_last = first + count >= len(self.splits)
+        epoch = self.cluster.scheduler.epoch
+        return FeedJob("job", epoch, first, self.splits[first : first + count], is_last)
+
+    @rule(first=st.integers(0, 7), count=st.integers(0, 3))
+    def the_client_sends_splits(self, first, count):
+        self.send(self.feed_of(first, count))
+
+    @precondition(lambda self: self.cluster.running())
+    @rule(number=pick, record=st.integers(0, RECORDS - 1))
+    def a_record_is_bad(self, number, record):
+        failed = msgspec.structs.replace(failed_at("map", record), retry=False, record=record)
+        self.send(self.cluster.end(*self.one(self.cluster.running(), number), failed))
+
+    def teardown(self):
+        if hasattr(self, "cluster"):
+            self.cluster.feed(self.feed_of(0, len(self.splits)))
+        super().teardown()
+
+    def check_result(self):
+        listed = sorted(self.cluster.watch.listed.parts.items())
+        made = [json.loads(part.inline) for _, part in listed]
+        assert [(split, record) for _, split, *records in made for record in records] == [
+            (split, record) for split in range(len(self.splits)) for record in range(RECORDS)
+        ]
 
 
 TestAnyStory = AnyStory.TestCase
@@ -276,3 +325,5 @@ TestAnyStory.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
 )
+TestAnyStoryOfAStream = AnyStoryOfAStream.TestCase
+TestAnyStoryOfAStream.settings = settings(TestAnyStory.settings, max_examples=60)

@@ -36,8 +36,8 @@ def full_memory():
 class PipelineWork(UserWork):
     """The work of a case of ``random_pipelines``. ``ending`` is the end that was judged."""
 
-    def __init__(self, case, folder, create_gauge):
-        self.case, self.ending = case, None
+    def __init__(self, case, folder, create_gauge, streams):
+        self.case, self.ending, self.streams = case, None, streams
         self.planned = case.pipeline._plan("collect()", StoreItems(), runs=False)
         program = PipelineProgram(self.planned.plan)
         load = partial(unpickle, pickle_functions_by_value(Job(program, program)))
@@ -54,7 +54,7 @@ class PipelineWork(UserWork):
         ends = tuple(itertools.accumulate(map(len, inputs)))
         spec = make_job_spec(birth, plan, [*itertools.chain(*inputs)])
         input_bytes = sum(len(split.data) for split in spec.splits)
-        stage_plan = StagePlan(stages, ends, plan.nodes * plan.slots)
+        stage_plan = StagePlan(stages, ends, plan.nodes * plan.slots, streams=self.streams)
         return replace(spec, partitions=1, bounds=b"", input_bytes=input_bytes, plan=stage_plan)
 
     def wrong(self, ending):
@@ -72,7 +72,7 @@ class PipelineWork(UserWork):
         return self.case.wrong(items, counters)
 
 
-def simulate_case(case, plan, create_gauge=None):
+def simulate_case(case, plan, create_gauge=None, *, streams=False):
     """Return the verdict and the work of a run, with the plan's faults in any of its stages.
 
     With most seeds, even small outputs are stored as blocks, which can be deleted too early.
@@ -80,6 +80,6 @@ def simulate_case(case, plan, create_gauge=None):
     limits = {"KEPT_INLINE_BYTES_MAX": 0, "INLINE_RESULT_BYTES_MAX": 0}
     in_blocks = mock.patch.multiple(output_store, **limits) if plan.seed % 5 else nullcontext()
     with tempfile.TemporaryDirectory() as folder, in_blocks:
-        work = PipelineWork(case, Path(folder), create_gauge)
+        work = PipelineWork(case, Path(folder), create_gauge, streams)
         plan = spread_over_stages(plan, len(work.planned.plan.stages))
         return run_job_plan(plan, work, cluster=CheckedCluster), work

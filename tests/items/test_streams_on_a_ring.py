@@ -1,0 +1,56 @@
+"""Loops over results on a ring of real processes that are killed."""
+
+import os
+from itertools import islice
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.client import monitor
+from map_reduce.errors import JobLostError
+from map_reduce.session.local_cluster import LocalCluster
+
+pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
+
+ITEMS = 80
+
+
+def kill(node):
+    node.process.kill()
+    node.process.wait()
+
+
+@pytest.mark.parametrize("is_open", [False, True], ids=["pipeline", "map"])
+def test_each_item_comes_once_although_the_master_is_killed(gate, is_open):
+    wait = gate.waiter()
+
+    def label(number):
+        return number, os.urandom(8), number < ITEMS // 2 or wait()
+
+    with (
+        LocalCluster(3, slots=1) as cluster,
+        ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
+    ):
+        handle = None if is_open else server.read(range(ITEMS)).map(label).start()
+        results = server.map(label, range(ITEMS)) if is_open else iter(handle)
+        got = [*islice(results, 5)]
+        (job,) = server.jobs()
+        kill(next(node for node in cluster.nodes if str(node.address) == job.master))
+        gate.open()
+        got += islice(results, ITEMS - len(got))
+        if handle is not None:
+            assert handle.result() == got
+        assert [number for number, _, _ in (*got, *results)] == [*range(ITEMS)]
+
+
+def test_a_loop_that_draws_its_bar_notices_that_the_cluster_is_gone(monkeypatch):
+    monkeypatch.setattr(monitor, "JOB_LOST_S", 1.0)
+    with (
+        LocalCluster(1, slots=1) as cluster,
+        ServerInterface(str(cluster.nodes[0].address), quiet=True, progress=True) as server,
+    ):
+        results = server.map(abs, range(ITEMS))
+        next(results)
+        kill(cluster.nodes[0])
+        with pytest.raises(JobLostError, match="could not be reached"):
+            list(results)

@@ -1,0 +1,48 @@
+"""In the simulator, with deaths, pauses, cuts and takeovers: a part that a master has listed for a
+client never changes, although the function gives another answer each time."""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+import pytest
+from simulated_pipelines import simulate_case
+
+from map_reduce.testing.virtual_cluster.plan import draw_plan, with_restarts
+from simulation.jobs.mutants import STREAM_MUTANTS, mutated
+
+pytestmark = pytest.mark.long
+
+RECORDS = 60
+
+
+class RandomLabels(NamedTuple):
+    pipeline: object
+
+    def wrong(self, items, counters):
+        numbers = [number for number, _ in items]
+        return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
+
+
+def simulate(server, seed):
+    numbers = server.read([*range(RECORDS)])
+    if seed % 4 == 3:
+        numbers = numbers.sort().rebalance()
+    case = RandomLabels(numbers.map(lambda number: (number, os.urandom(8))))
+    plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
+    return simulate_case(case, plan, streams=True)[0]
+
+
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 60), marks=pytest.mark.slow)])
+def test_listed_parts_never_change(server, seeds):
+    verdicts = {seed: simulate(server, seed) for seed in seeds}
+    assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
+    assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
+
+
+@pytest.mark.parametrize("name", STREAM_MUTANTS)
+def test_the_judge_catches_mutants(server, name):
+    with mutated(name):
+        violations = (simulate(server, seed).violation for seed in range(60))
+        assert "the part at" in next(filter(None, violations))
