@@ -81,7 +81,7 @@ def save_output(
     options: argparse.Namespace,
     by: Callable[[Any], Any] | None,
 ) -> None:
-    """Save the results as the flags say. Raises as :meth:`JobHandle.save`."""
+    """Save the results as the flags say, and release the job. Raises as ``JobHandle.save``."""
     flags = {"header": options.write_header, "single_file": options.single_file}
     flags["mode"] = options.mode or "error"
     if isinstance(job, JobHandle):
@@ -98,6 +98,7 @@ def save_output(
             f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "
             "whose items have no keys. Fetch it without --by"
         )
+    job.release()
 
 
 def check_bad_records_file(path: str | None) -> None:

@@ -128,8 +128,8 @@ class JobHandle(JobControl, Generic[K, V]):
         begin again.
 
         Raises:
-            JobError: the results were released, for example by another stream or :meth:`save`, or
-                they are files, because of ``save_as``.
+            JobError: the results were released, for example by another stream, or they are files,
+                because of ``save_as``.
             MapReduceError: others, as :meth:`result` does, also between two results.
         """
         status = self._await_unfetched(timeout_s)
@@ -152,9 +152,9 @@ class JobHandle(JobControl, Generic[K, V]):
         """Wait for the end, and write the results into files ``part-00000…`` of a folder.
 
         Each file holds the results of one task, in the order of its keys. The files get their
-        names when all are complete, and then the job is released. After an error none of them is
-        left, and ``save`` can be called again. If the job was started with ``save_as``, its tasks
-        have written the files, and they are fetched.
+        names when all are complete; after an error none of them is left. If the job was started
+        with ``save_as``, its tasks have written the files, and they are fetched. The results stay
+        in the cluster until they are released or expire.
 
         Args:
             folder: an empty folder, or one that does not exist yet. Or a place such as
@@ -212,7 +212,7 @@ class JobHandle(JobControl, Generic[K, V]):
             batches = self._batches_by_part(status)
             files = save.save(batches, destination, chosen, by, header)
         if status is not None:
-            self._finish()
+            self._finish_saving()
         return files
 
     def as_source(self) -> AnyInput:

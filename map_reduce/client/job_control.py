@@ -380,9 +380,18 @@ class JobControl(StoredInput):
                 self._bad_records = error
 
     def _finish(self) -> None:
-        """Release the job, and show its report once: where the progress bar was, or in the log."""
+        """Release the job, and show its report."""
         self._keep_bad_records()
         self.release()
+        self._show_report()
+
+    def _finish_saving(self) -> None:
+        """Show the report, and leave the results in the cluster."""
+        self._keep_bad_records()  # they can be read after the node of this process has ended
+        self._show_report()
+
+    def _show_report(self) -> None:
+        """Show the job's report once: where the progress bar was, or in the log."""
         if self._has_shown_report:
             return
         self._has_shown_report = True

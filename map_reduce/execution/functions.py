@@ -91,6 +91,10 @@ def load_functions(
         name = arrival.find_unloadable_variable(pickled, own_buffers) if is_small else ""
         if not name:
             raise
+        from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
+
+        if is_from_manager(error.__cause__):
+            raise FunctionError(f"the variable {name!r} has {MANAGER_OBJECT}") from error.__cause__
         is_missing = isinstance(error.__cause__, ImportError | AttributeError)
         advice = "" if is_missing else ": make it inside the function instead"
         raise FunctionError(

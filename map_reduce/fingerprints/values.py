@@ -224,7 +224,8 @@ class ValueDigester:
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
             reducer = reduce_thread_local
         reduced = (reducer or self._pickler.reducer_override)(value)
-        if reduced is NotImplemented:
+        # The keys in existing caches have a connection itself, not the value that workers get.
+        if reduced is NotImplemented or kind.__module__ == "multiprocessing.connection":
             reducer = copyreg.dispatch_table.get(kind)
             reduced = value.__reduce_ex__(PROTOCOL) if reducer is None else reducer(value)
         if isinstance(reduced, str):

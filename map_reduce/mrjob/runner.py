@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import re
 import shutil
@@ -416,7 +417,7 @@ def _job_options(
 ) -> Options:
     timeout_ms = jobconf_from_dict(settings, "mapreduce.task.timeout")
     if timeout_ms is not None:
-        return Options(timeout_s=int(timeout_ms) / 1000 or WHOLE_TASK_S_MAX)
+        return Options(timeout_s=int(timeout_ms) / 1000 or math.inf)  # as in Hadoop, 0 is none
     names = ("mapper_raw", "mapper_cmd", "mapper_pre_filter", "reducer_cmd", "reducer_pre_filter")
     is_long = sets_up or plan.keyless or any(step[name] is not None for name in names)
     return Options(timeout_s=WHOLE_TASK_S_MAX if is_long else None)

@@ -10,6 +10,7 @@ reducer gets lines that are equal up to their first tab one after another.
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import sys
@@ -68,7 +69,8 @@ def run_commands(options: Namespace) -> None:
     if not options.many_reducers:
         arguments += ["-D", "mapreduce.job.reduces=1"]
     if options.task_timeout is not None:
-        arguments += ["-D", f"mapreduce.task.timeout={round(options.task_timeout * 1000)}"]
+        timeout_ms = 0 if options.task_timeout == math.inf else round(options.task_timeout * 1000)
+        arguments += ["-D", f"mapreduce.task.timeout={timeout_ms}"]
     if options.output is not None:
         arguments.append(f"--output-dir={options.output}")
     with ServerInterface(options.address, certs=options.certs_folder) as server:

@@ -80,6 +80,10 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
         return (
             ctypes_objects.reduce_library if is_library else ctypes_objects.reduce_foreign_function
         )
+    if kind.__module__ == "multiprocessing.connection" and kind.__name__ == "Connection":
+        from map_reduce.pickling.shared_objects import reduce_connection
+
+        return reduce_connection
     if (kind.__module__, kind.__name__) in _WRAPT_TYPES:
         return _reduce_wrapper
     if objects.loses_attributes(kind):

@@ -17,6 +17,8 @@ from map_reduce.pickling.markers import ATOMS
 
 _ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
 
+_ADVICE = "Make it inside the function, or when its module is imported"
+
 
 class UnsentValueError(FunctionError, NameError):
     """A function used a value that could not be sent. As with any NameError, no record is at fault,
@@ -26,11 +28,8 @@ class UnsentValueError(FunctionError, NameError):
 class UnsentValue:
     """Raises an :class:`UnsentValueError` when it is used in any way."""
 
-    def __init__(self, name: str, reason: str) -> None:
-        message = (
-            f"{name} could not be sent to the workers: {reason}. Make it inside the function, or "
-            "when its module is imported"
-        )
+    def __init__(self, name: str, reason: str, advice: str = _ADVICE) -> None:
+        message = f"{name} could not be sent to the workers: {reason}. {advice}"
         object.__setattr__(self, "message", message)
 
 

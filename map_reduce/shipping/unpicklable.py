@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from map_reduce.errors import shortened, shown
+from map_reduce.pickling import shared_objects
 from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping import script
@@ -27,7 +28,11 @@ STEPS_MAX = 20
 TRIALS_MAX = 2000
 """Largest number of parts that are pickled as a test."""
 
-_PUBLIC_PACKAGES = (f"{THIS_LIBRARY}.client.", f"{THIS_LIBRARY}.pipeline.")
+_PUBLIC_PACKAGES = (f"{THIS_LIBRARY}.client.", f"{THIS_LIBRARY}.pipeline.", "multiprocessing.")
+
+_SHARED_TYPE = re.compile(r"(\(|is a )multiprocessing\.")
+
+_THREAD_TYPE = re.compile(r"(\(|is a )(_thread|_queue)\.")
 
 
 _Part = tuple[str, Any]  # how the parent refers to it ("uses the global 'x'"), and the part
@@ -66,6 +71,13 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
     return f"it {reached}, which cannot be pickled{_format_reason(error)}."
 
 
+def advice_for_item(sentence: str) -> str:
+    """Return advice about an item, for a ``sentence`` of :func:`find_unpicklable`."""
+    if _SHARED_TYPE.search(sentence) or _THREAD_TYPE.search(sentence):
+        return f"{shared_objects.ADVICE}."
+    return "Pass what map needs to make it."
+
+
 def advice_for_function(sentence: str) -> str:
     """Return advice about a function, for a ``sentence`` of :func:`find_unpicklable`."""
     if "too deeply" in sentence:
@@ -74,6 +86,10 @@ def advice_for_function(sentence: str) -> str:
         return "!commands and %magics work only in the notebook itself: use subprocess.run."
     if "(lazy_import)" in sentence:
         return "If only the nodes have this module, import it inside the function."
+    if _SHARED_TYPE.search(sentence):
+        return (
+            f"{shared_objects.ADVICE}. If only the function uses it, make it inside the function."
+        )
     if "(generator)" in sentence:
         return "Make it a list first."
     if "handle.JobHandle)" in sentence:

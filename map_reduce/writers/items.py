@@ -20,6 +20,7 @@ from map_reduce.writers.columns import (
     split_item,
 )
 from map_reduce.writers.unwritable import unwritable_item_error
+from map_reduce.writers.values import frame_rows
 
 _TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, timedelta, type(None)))
 
@@ -93,7 +94,9 @@ def _copy_cell(cell: Any) -> Any:
         return [*map(_copy_cell, cell)]
     if isinstance(cell, bytearray | memoryview):
         return bytes(cell)
-    return cell.copy() if type(cell).__name__ == "ndarray" else cell
+    if (rows := frame_rows(cell)) is not None:
+        return _copy_cell(rows)
+    return cell.copy() if hasattr(cell, "__array__") and hasattr(cell, "copy") else cell
 
 
 def items_to_table(items: Iterable[Any], names: Sequence[str] | None = None) -> Any:

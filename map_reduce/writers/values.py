@@ -144,6 +144,8 @@ def _to_plain(value: Any, fallback: Callable[[Any], Any] | None) -> Any:
         return [_to_plain(item, fallback) for item in listed]
     if fallback is not None:
         return fallback(value)
+    if (rows := frame_rows(value)) is not None:
+        return _to_plain(rows, None)
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
@@ -179,8 +181,28 @@ def _to_list(value: Any) -> Iterable[Any] | None:
     for method in ("tolist", "to_list"):
         if callable(to_list := getattr(value, method, None)):
             listed = to_list()
-            return listed if isinstance(listed, list) else None
+            return listed if isinstance(listed, list | tuple) else None  # a record is a tuple
     return None
+
+
+def frame_rows(value: Any) -> list[dict[Any, Any]] | None:
+    """Return the rows of a data frame; None for other values. The index of pandas is a column,
+    unless it only numbers the rows. Raises ValueError if columns have the same name."""
+    kind = type(value).__module__.partition(".")[0], type(value).__name__
+    if kind == ("pandas", "DataFrame"):
+        if value.index.name is not None or value.index.dtype.kind != "i":
+            value = value.reset_index()
+        names, rows = [*value.columns], value.itertuples(index=False, name=None)
+    elif kind == ("polars", "DataFrame"):
+        names, rows = value.columns, value.iter_rows()
+    elif kind in (("pyarrow", "Table"), ("pyarrow", "RecordBatch")):
+        names, rows = (
+            value.schema.names,
+            zip(*(one.to_pylist() for one in value.columns), strict=True),
+        )
+    else:
+        return None
+    return [_json_object([*zip(names, row, strict=True)]) for row in rows]
 
 
 def to_scalar(value: Any, *, for_json: bool = False) -> Any:

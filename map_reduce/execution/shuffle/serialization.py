@@ -103,6 +103,10 @@ def load(
     except MemoryError:
         raise
     except (Exception, SystemExit) as error:  # modules are imported here, and can do anything
+        from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
+
+        if is_from_manager(error):
+            raise kind(f"{description} have {MANAGER_OBJECT}") from error
         raise kind(f"{description} cannot be unpickled: {PROCESS.describe(error)}") from error
 
 

@@ -64,13 +64,11 @@ def test_a_dict_that_was_fetched_is_streamed(server):
     assert dict(job.stream()) == results
 
 
-def test_results_are_saved_and_only_then_released(server, tmp_path):
+def test_results_can_be_saved_again_after_an_error(server, tmp_path):
     job = server.startup(TEXT, fields, lambda key, values: 1j)
     with pytest.raises(OutputError, match="complex is not JSON"):
         job.save(tmp_path / "sets")
     assert len(job.save(tmp_path / "sets", format="text")) >= 1
-    with pytest.raises(JobError, match="released"):
-        job.save(tmp_path / "again")
     job = server.startup(TEXT, fields, joined)
     found = {}
     for path in job.save(tmp_path / "joined"):
@@ -168,8 +166,7 @@ def test_files_that_tasks_have_written_are_those_that_the_client_would(
     assert [path.name for path in paths] == [path.name for path in client]
     assert together(paths) == together(client)
     assert {path.stat().st_mode for path in paths} == {path.stat().st_mode for path in client}
-    with pytest.raises(JobError, match="released"):
-        by_tasks.save(tmp_path / "again")
+    assert together(by_tasks.save(tmp_path / "again")) == together(paths)
 
 
 def test_a_job_without_results_has_no_files(server, tmp_path):
@@ -218,6 +215,7 @@ def test_files_stay_what_they_are_once_the_job_is_released(server, tmp_path):
         sort=True, save_as="lines",
     )  # fmt: skip
     paths = job.save(tmp_path / "out")
+    job.release()
     assert len(paths) > 1
     for path in paths:
         with path.open("a") as file:  # the user's own, and no other name of anything

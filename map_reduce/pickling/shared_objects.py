@@ -1,0 +1,33 @@
+"""Explains that the objects which ``multiprocessing`` shares do not work in workers.
+
+They work only in children of the process that has made them. Most refuse to be pickled. The
+objects of a manager fail when they are unpickled. A connection would arrive as the number of a
+descriptor, which means another file in a worker.
+"""
+
+from __future__ import annotations
+
+import traceback
+from typing import Any
+
+ADVICE = (
+    "Workers share no objects with your script or with each other. Pass plain values, and return "
+    "the results from the function. To count, use map_reduce.counter; to limit the calls that run "
+    "at a time, pass concurrency= to map"
+)
+
+MANAGER_OBJECT = f"an object of a multiprocessing.Manager, which workers cannot reach. {ADVICE}"
+
+
+def is_from_manager(error: BaseException | None) -> bool:
+    """Whether unpickling has failed because an object could not connect to its manager."""
+    frames = traceback.walk_tb(error.__traceback__ if error else None)
+    return any(frame.f_globals.get("__name__") == "multiprocessing.managers" for frame, _ in frames)
+
+
+def reduce_connection(connection: Any) -> Any:
+    """Reduce a connection to a value that fails if it is used; a function can just hold one."""
+    from map_reduce.pickling.unsent import UnsentValue
+
+    reason = "it works only in the process that has opened it"
+    return UnsentValue, ("a connection of multiprocessing", reason, ADVICE)
