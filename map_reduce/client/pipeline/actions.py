@@ -360,6 +360,7 @@ class Actions(Generic[T_co]):
         with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
             handle = self._run(name_call("save", format), output, staging=staging)
             yield handle
+            handle.release()
 
     def _start_to_stream(
         self, action: str, name: str = "", *, is_open: bool = False

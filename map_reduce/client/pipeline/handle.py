@@ -99,7 +99,8 @@ class PipelineHandle(JobControl, Generic[T]):
         """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
 
         If the pipeline was started with ``save_as``, its tasks have written the files, and
-        ``format`` and ``partition_by`` can be left out. Otherwise this process writes them.
+        ``format`` and ``partition_by`` can be left out. Otherwise this process writes them. The
+        items stay in the cluster until they are released or expire.
         """
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
@@ -145,7 +146,10 @@ class PipelineHandle(JobControl, Generic[T]):
         else:
             items = self._read_items(status)
             files = saving.save_items(items, destination, format, header, options.partition_by)
-        self._finish()
+        if saved_as and any(part.is_staged for part in self._reader.parts(status)):
+            self._finish()  # the files were in the destination, so the job has none left
+        else:
+            self._finish_saving()
         return files
 
     def as_source(self) -> AnyInput:
