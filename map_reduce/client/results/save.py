@@ -299,18 +299,18 @@ def fetch_part(part: OutputPart, path: Path, session: Session) -> None:
         own = path.stat()
         fetch_result(part.ref, path, session)
         fetched = path.stat()  # it can be a hard link to a file of the node
-        if (fetched.st_uid, fetched.st_gid) != (own.st_uid, own.st_gid):
+        if fetched.st_nlink > 1 or (fetched.st_uid, fetched.st_gid) != (own.st_uid, own.st_gid):
             _take_ownership(path)
         path.chmod(own.st_mode)
 
 
 def _take_ownership(path: Path) -> None:
-    """Replace the file with a copy that belongs to this process's user, because the node's workers
-    run as another user."""
+    """Replace the file with a copy that belongs to this process's user. The node keeps its file for
+    later reads, and its workers can run as another user."""
     with open(path, "rb") as original:
         path.unlink()
         with open(path, "wb") as copy:
-            shutil.copyfileobj(original, copy)
+            shutil.copyfileobj(original, copy, 1 << 20)
 
 
 def save_error(destination: Destination, error: OSError) -> OutputError:
