@@ -141,7 +141,9 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
         )
         progress, counted = JobProgress.of(job.progress), []
         if progress.phase in WORKING:
-            counted.append(format_share_done(progress.fraction, progress.remaining_s))
+            counted.append(
+                format_share_done(progress.fraction, progress.remaining_s, progress.stages)
+            )
         counted += [format_position(progress.stages)] if progress.stages else []
         counted += [format_calls(job.progress.calls)] if job.progress.calls else []
         counted += [f"{name} {count:,}" for name, count in job.counters]

@@ -34,6 +34,7 @@ class StageInfo(msgspec.Struct, frozen=True):
         shuffled_bytes: sent from its map tasks to its reduce tasks; 0 until it has ended.
         is_reused: whether it is done without having run, because it was in the cache.
         remaining_s: the time that it still needs, by its pace so far; None if it is unknown.
+        is_open: whether it gets its input while it runs. Its ``fraction`` is 0 until it is done.
     """
 
     number: int
@@ -49,6 +50,7 @@ class StageInfo(msgspec.Struct, frozen=True):
     elapsed_s: float
     is_reused: bool = False
     remaining_s: float | None = None
+    is_open: bool = False
 
 
 def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
@@ -69,6 +71,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             elapsed_s=stage.elapsed_s,
             is_reused=stage.is_reused,
             remaining_s=_remaining_s(progress) if stage.phase in WORKING else None,
+            is_open=stage.is_open,
         )
         for number, stage in enumerate(progress.stages, 1)
     )
@@ -101,8 +104,17 @@ def format_calls(calls: CallProgress | None) -> str:
     return ", ".join(parts)
 
 
-def format_share_done(fraction: float, remaining_s: float | None) -> str:
+def is_open(stages: Sequence[StageInfo]) -> bool:
+    """Whether a job with these stages gets its input while it runs."""
+    return any(stage.is_open for stage in stages)
+
+
+def format_share_done(
+    fraction: float, remaining_s: float | None, stages: Sequence[StageInfo] = ()
+) -> str:
     """Return "42 % done, about 3 min left"."""
+    if is_open(stages):
+        return "open for more items"
     text = f"{int(fraction * 100)} % done"
     if remaining_s is None:
         return text

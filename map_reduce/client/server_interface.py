@@ -308,7 +308,9 @@ class ServerInterface:
         from map_reduce.client.items import mapping
 
         limits = {"concurrency": concurrency, "rate": rate, "retry": retry}
-        return mapping.map_items(self._pipelines(), function, iterables, ordered, options, limits)
+        pipelines = self._pipelines()
+        results = mapping.map_items(pipelines, function, iterables, ordered, options, limits)
+        return pipelines.while_open(results)
 
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
         """Store an input in the cluster once, for many jobs.
@@ -561,7 +563,6 @@ def _at_exit(
 ) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
-        started = [job for job in list(started) if job._outlives]  # nobody waits for the others
         interrupt = getattr(sys, "last_value", None)
         if isinstance(interrupt, KeyboardInterrupt) and not session.is_embedded and session.is_open:
             _on_interrupt(session, interrupt, started)
@@ -586,16 +587,22 @@ def _on_interrupt(
     """Handle Ctrl-C while the program was not waiting for a job."""
     from map_reduce.client import interrupts
 
-    running = [] if session.is_embedded else interrupts.find_unfinished(started)
+    running = [] if session.is_embedded else interrupts.find_unfinished(_with_handles(started))
     interrupts.handle_interrupt(session, interrupt, running)
 
 
 def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
+    started = _with_handles(started)
     if session.is_embedded and session.is_open and any(job.is_running for job in started):
         from map_reduce.client import interrupts
 
         interrupts.warn_of_unfinished(started)
+
+
+def _with_handles(started: Iterable[JobControl]) -> list[JobControl]:
+    """Leave out the jobs that the user cannot wait for, such as those of loops."""
+    return [job for job in list(started) if job._outlives]
 
 
 def _close_in_a_thread(session: Session, at_exit: Callable[[], None]) -> None:

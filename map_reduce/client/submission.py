@@ -124,7 +124,7 @@ class PipelineStages(NamedTuple):
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
-        is_hidden, source_names, streams, is_open: as in :class:`StagePlan`.
+        is_hidden, source_names, streams, is_open, has_loop: as in :class:`StagePlan`.
     """
 
     stages: tuple[Stage, ...]
@@ -134,6 +134,7 @@ class PipelineStages(NamedTuple):
     source_names: tuple[str, ...] = ()
     streams: bool = False
     is_open: bool = False
+    has_loop: bool = False
 
 
 def submit(
@@ -216,6 +217,7 @@ def submit(
                 source_names=stages.source_names,
                 streams=stages.streams,
                 is_open=stages.is_open,
+                has_loop=stages.has_loop,
             )
             cache = None
             if stages.plan_cache is not None:

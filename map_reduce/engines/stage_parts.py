@@ -107,5 +107,9 @@ def _named(part: OutputPart, name: str) -> OutputPart:
 
 def part_lost(order: StartAttempt) -> Failed:
     """The outcome that restarts a job, because an attempt needs a part that has no copy left."""
-    message = f"{order.shown_attempt} needs output of an earlier stage that the engine has lost"
+    message = (
+        f"{order.shown_attempt} needs output of an earlier stage that the engine has lost. A job "
+        "cannot restart once a loop has items from its handle: loop over the pipeline itself, "
+        "without start()"
+    )
     return Failed(Failure(BlockMissingError.__name__, message), retry=False)

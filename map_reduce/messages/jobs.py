@@ -154,7 +154,8 @@ class FeedJob(ClientRequest, frozen=True):
     """Add splits to an open job. Only its master of this ``epoch`` takes them. -> Done, NoJob, Busy
 
     ``first``: the number of the first of them, so that a repeated message adds nothing.
-    ``is_last``: no more splits will come.
+    ``is_last``: no more splits will come. ``received``: how many parts the client has from this
+    master.
     """
 
     job_id: str
@@ -162,6 +163,7 @@ class FeedJob(ClientRequest, frozen=True):
     first: Count
     splits: tuple[Split, ...]
     is_last: bool = False
+    received: Count = 0
 
 
 class CancelJob(ClientRequest, frozen=True):
@@ -275,7 +277,7 @@ class JobStatus(Response, frozen=True):
     job_id: str
     name: str
     progress: Progress
-    parts: tuple[OutputPart, ...]  # once the phase is done: as many from first_part on as fit
+    parts: tuple[OutputPart, ...]  # once it has ended: as many from first_part on as fit
     parts_total: int
     failure: Failure | None  # once the phase is failed
     master: Member | None  # the node to ask; None if there is none

@@ -79,6 +79,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         streams: whether a client can read the parts of the last stage while it runs, provided that
             it shuffles nothing.
         is_open: whether the client adds the splits of the only stage while it runs (``FeedJob``).
+        has_loop: whether it is certain that a client reads these parts.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
@@ -89,6 +90,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     source_names: tuple[str, ...] = ()
     streams: bool = False
     is_open: bool = False
+    has_loop: bool = False
 
     def label(self, number: int) -> int:
         """Return the number under which people see a stage, or 0 if they see only the job."""
@@ -106,6 +108,7 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     is the share of its work that is done. ``items`` is the size of its output, once it is done, and
     ``is_broadcast`` says whether that is sent to every worker for a join. ``is_reused``: the stage
     has not run, because its output was in the cache. ``has_calls``: see ``Stage.calls``.
+    ``is_open``: it gets its input while it runs, so nobody knows how much of its work is done.
     """
 
     name: str
@@ -120,3 +123,4 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     is_broadcast: bool = False
     is_reused: bool = False
     has_calls: bool = False
+    is_open: bool = False

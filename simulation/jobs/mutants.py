@@ -86,7 +86,7 @@ def _deleting_all_outputs(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda self, has_ended: original(self, has_ended=True)
 
 
-def _listing_at_once(self: Any, task: Any, is_ready: bool) -> None:
+def _listing_at_once(self: Any, task: Any) -> None:
     self.ready.append(streaming.part_with_span(task))
 
 

@@ -14,7 +14,6 @@ from engines_here import Threads
 from map_reduce import ServerInterface, counter
 from map_reduce.engines import Returned, opening, size
 from map_reduce.errors import BlockMissingError
-from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.util.scratch import remove_abandoned
 
 pytestmark = pytest.mark.long
@@ -138,7 +137,7 @@ def test_sorts_and_broadcasts_read_parts_in_the_engine(copying):
         .join(server.read(range(ITEMS)).map(pad), on=lambda pair: pair[0])
         .map(lambda sides: (sides[0][0], len(sides[1][1])))
     )
-    handle = joined._run("collect()", StoreItems())  # a stream has its input in the script
+    handle = joined.start()
     assert handle.result(WAIT_S) == [(n, len(pad(n)[1])) for n in reversed(range(ITEMS))]
     assert any(stage.is_broadcast for stage in handle._monitor.status().progress.stages)
     assert engine.passed_bytes < 0.1 * ITEMS * ITEM_BYTES
@@ -199,6 +198,35 @@ def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(copying, tmp
     engine.workers = {"c", "d"}
     assert finish(handle, tmp_path) == 2
     assert caplog.text.count("starts again at stage 3") == 1
+
+
+@pytest.mark.parametrize("has_handle", [False, True])
+def test_no_job_restarts_after_a_loop_has_items(copying, monkeypatch, tmp_path, has_handle):
+    engine, server = copying
+    run = engine.run
+
+    def take_number(pair):
+        while pair[0] == ITEMS - 1 and not (tmp_path / "lost").exists():
+            threading.Event().wait(0.02)
+        return pair[0]
+
+    def lose_running_calls(call):
+        workers, returned = engine.workers, run(call)
+        if engine.workers != workers:
+            raise ConnectionError("the workers are gone")
+        return returned
+
+    monkeypatch.setattr(engine, "run", lose_running_calls)
+    numbers = server.read(range(ITEMS)).map(pad).sort().rebalance().map(take_number)
+    items = (numbers.start() if has_handle else numbers).stream(ordered=False)
+    got = [next(items)]
+    engine.workers = {"c", "d"}
+    (tmp_path / "lost").touch()
+    if has_handle:
+        with pytest.raises(BlockMissingError, match="loop over the pipeline itself"):
+            list(items)
+    else:
+        assert sorted([*got, *items]) == [*range(ITEMS)]
 
 
 @pytest.mark.parametrize("is_told", [True, False])

@@ -1,10 +1,12 @@
 """The items of a pipeline arrive while its last stage runs."""
 
+import threading
+
 import pytest
 from waiting import eventually
 
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
-from map_reduce.errors import JobTimeoutError, MapError
+from map_reduce.errors import BadPairError, JobTimeoutError, MapError
 from map_reduce.messages import JobStatus, OutputPart, PartSpan, Progress, StreamPosition
 
 
@@ -58,6 +60,20 @@ def test_an_error_in_a_file_is_raised_when_the_loop_gets_there(server, tmp_path)
     with pytest.raises(MapError, match="line 5001 of"):
         got += server.read(path).map(int)
     assert got == list(range(5000))
+
+
+@pytest.mark.parametrize("door", ["pipeline", "file", "map"])
+def test_a_result_that_cannot_be_sent_fails_in_its_place(server, tmp_path, door):
+    def convert(item):
+        return threading.Lock() if int(item) == 2345 else int(item)
+
+    path = tmp_path / "numbers.txt"
+    path.write_text("".join(f"{number}\n" for number in range(5000)))
+    pipeline = server.read(path if door == "file" else range(5000)).map(convert)
+    got = []
+    with pytest.raises(BadPairError, match="lock"):
+        got += server.map(convert, range(5000)) if door == "map" else pipeline
+    assert got == list(range(2345))
 
 
 def test_an_error_in_a_batch_comes_after_the_whole_batches_before_it(server):

@@ -4,6 +4,7 @@ import os
 from itertools import islice
 
 import pytest
+from waiting import eventually
 
 from map_reduce import ServerInterface
 from map_reduce.client import monitor
@@ -41,6 +42,27 @@ def test_each_item_comes_once_although_the_master_is_killed(gate, is_open):
         if handle is not None:
             assert handle.result() == got
         assert [number for number, _, _ in (*got, *results)] == [*range(ITEMS)]
+
+
+def test_the_items_before_a_failure_outlive_the_master(gate):
+    wait = gate.waiter()
+
+    def invert(number):
+        return number if number < 1 or (wait() and number < 3) else 1 / 0
+
+    with (
+        LocalCluster(3, slots=1) as cluster,
+        ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
+    ):
+        results = server.map(invert, range(5))
+        got = [next(results)]
+        (job,) = server.jobs()
+        gate.open()
+        eventually(lambda: server.attach(job.id).state == "failed")
+        kill(next(node for node in cluster.nodes if str(node.address) == job.master))
+        with pytest.raises(ZeroDivisionError):
+            got += results
+        assert got == [0, 1, 2]
 
 
 def test_a_loop_that_draws_its_bar_notices_that_the_cluster_is_gone(monkeypatch):

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from scheduling_fakes import FakeCluster, failed_at, items, job, member, scheduler_of
+from scheduling_fakes import RECORDS, FakeCluster, failed_at, items, job, member, scheduler_of
 
 from map_reduce.jobs.scheduling.streaming import OPEN_IDLE_S_MAX
 from map_reduce.jobs.scheduling.tasks import StageTasks
@@ -25,7 +25,7 @@ def feed(cluster, first, end, *, is_last=False):
 
 
 def listed(cluster):
-    return [(p.span.split, p.span.first, p.span.end) for p in cluster.scheduler.stream.ready]
+    return spans(cluster.scheduler.stream.ready)
 
 
 def bad_record(record):
@@ -52,7 +52,7 @@ def test_a_failure_waits_for_the_records_before_it(is_open):
     assert [stop.attempt.task for stop in cluster.stops] == [2]
     feed(cluster, 3, 4)
     cluster.settle()
-    assert sorted(listed(cluster)) == [(0, 0, 0), (1, 0, 4)]
+    assert spans(cluster.ending.parts) == [(0, 0, 0), (1, 0, 4)]
     assert cluster.ending.failure == bad_record(4).failure
 
 
@@ -61,8 +61,47 @@ def test_the_first_bad_record_in_the_input_is_the_failure():
     cluster.end_one("map", 2, bad_record(7))
     cluster.end_one("map", 0, bad_record(3))
     cluster.settle()
-    assert listed(cluster) == [(0, 0, 3)]
+    assert spans(cluster.ending.parts) == [(0, 0, 3)]
     assert cluster.ending.failure == bad_record(3).failure
+
+
+def spans(parts):
+    return sorted((part.span.split, part.span.first, part.span.end) for part in parts)
+
+
+@pytest.mark.parametrize("bad", range(RECORDS))
+def test_a_failure_without_a_record_is_narrowed_down(bad):
+    cluster, mapped = streaming_cluster(2), 0
+    while cluster.ending is None:
+        node, attempt = cluster.running()[-1]
+        records = cluster.records_of(node, attempt)
+        mapped += len(records)
+        fails = attempt.task == 1 and bad in records
+        outcome = replace(bad_record(records[-1]), suspect=None) if fails else None
+        cluster.feed(cluster.end(node, attempt, outcome))
+        cluster.take_all()
+    parts = [part.records for part in cluster.ending.parts if part.span.place < (1, bad)]
+    assert sum(parts) == RECORDS + bad
+    assert mapped < 5 * RECORDS
+
+
+def test_the_failure_of_an_open_job_has_only_the_parts_that_its_client_can_lack():
+    cluster = streaming_cluster(2, is_open=True)
+    cluster.end_one("map", 0)
+    cluster.feed(FeedJob("job", 1, 2, (items(2),), received=1))
+    cluster.take_all()
+    cluster.end_one("map", 2, bad_record(0))
+    cluster.settle()
+    assert spans(cluster.watch.ledger.ending.parts) == [(1, 0, 0)]
+
+
+def test_records_that_are_given_back_begin_in_the_order_of_the_input():
+    cluster = streaming_cluster(4)
+    for node, attempt in sorted(cluster.running(), key=lambda running: running[1].task):
+        cluster.feed(cluster.give_back(node, attempt, 1, RECORDS))
+    places = [task.place for task in cluster.scheduler.map_queue]
+    assert len(places) > 2
+    assert places == sorted(places)
 
 
 def test_repeated_early_and_late_splits_are_mapped_once():

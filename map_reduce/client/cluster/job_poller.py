@@ -112,13 +112,10 @@ class JobPoller:
             if not isinstance(reply, JobStatus):
                 continue
             is_master = reply.master is not None and reply.master.address == address
-            has_ended = reply.progress.phase in ENDED
-            # Only the master lists the parts that were ready before a failure.
-            lacks_parts = message.position is not None and reply.failure is not None
-            if is_master or (has_ended and not lacks_parts):
+            if is_master or reply.progress.phase in ENDED:
                 self._preferred, self._preferred_is_master = address, is_master
                 return reply
-            if newest is None or reply.epoch > newest.epoch or has_ended:
+            if newest is None or reply.epoch > newest.epoch:
                 newest = reply
             if reply.master is not None:
                 named_masters.append(reply.master.address)

@@ -17,7 +17,7 @@ from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
 from map_reduce.client.explain import Explanation, explain_measured
 from map_reduce.client.history.records import build_job_report
-from map_reduce.client.progress import JobProgress, format_position
+from map_reduce.client.progress import JobProgress, format_position, is_open
 from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells, list_shown
 from map_reduce.messages import (
     Failure,
@@ -150,6 +150,7 @@ def _progress_view(progress: Progress) -> JsonObject:
     snapshot = JobProgress.of(progress)
     return {
         **snapshot._asdict(),
+        "is_open": is_open(snapshot.stages),
         "maps": (progress.map_tasks_done, progress.map_tasks_total),
         "reduces": (progress.reduce_tasks_done, progress.reduce_tasks_total),
         "attempts_failed": progress.attempts_failed,
@@ -243,6 +244,7 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
         "owner": line.owner,
         "state": progress.phase,
         "fraction": progress.fraction,
+        "is_open": is_open(progress.stages),
         "records": progress.records,
         "tasks": progress.tasks_total,
         "time_s": progress.elapsed_s,

@@ -169,7 +169,9 @@ def _format_row(cells: dict[str, str], widths: dict[str, int]) -> str:
 
 def _details(job: JobInfo) -> str:
     details = [
-        "" if job.fraction is None else format_share_done(job.fraction, job.remaining_s),
+        ""
+        if job.fraction is None
+        else format_share_done(job.fraction, job.remaining_s, job.stages),
         format_position(job.stages),
         "" if job.calls is None else format_calls(job.calls),
         f"waits for {job.waits_for}" if job.waits_for else "",

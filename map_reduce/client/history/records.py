@@ -151,7 +151,8 @@ class JobRecord:
         progress = self.progress
         rows += [("state", self.state)]
         if self.state in WORKING:
-            rows.append(("progress", format_share_done(progress.fraction, progress.remaining_s)))
+            done = format_share_done(progress.fraction, progress.remaining_s, progress.stages)
+            rows.append(("progress", done))
         rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
         rows += [("took", format_duration(self.time_s))] if self.time_s else []
         rows += [("tasks", f"{progress.tasks_done:,} of {progress.tasks_total:,}")]

@@ -117,7 +117,8 @@ class _OpenJob:
     def deliver(self, *, is_last: bool = False) -> bool:
         """Send the splits that the master may not have. Returns whether it has all."""
         first, splits = self.splits - len(self.undelivered), tuple(self.undelivered)
-        message = FeedJob(self.handle.id, self.position.epoch, first, splits, is_last)
+        position = self.position
+        message = FeedJob(self.handle.id, position.epoch, first, splits, is_last, position.parts)
         if (splits or is_last) and not self.handle._monitor.feed(message):
             return False
         self.undelivered.clear()
@@ -125,12 +126,19 @@ class _OpenJob:
 
     def advance(self, status: JobStatus) -> tuple[OutputPart, ...]:
         """Return the new parts of a status. A new master gets the items that lack results."""
+        if status.failure is not None:
+            return tuple(filter(self._lacks, self.handle._reader.parts(status)))
         is_new_master = status.epoch > self.position.epoch
         self.position, parts = take_ready(status, self.position)
         if is_new_master:
             for chunk in self.take_back():
                 self.add(chunk)
         return parts
+
+    def _lacks(self, part: OutputPart) -> bool:
+        assert part.span is not None
+        batch = self.batches.get(part.span.split)
+        return batch is not None and not any(part.span.first in done for done in batch.answered)
 
     def take_back(self) -> list[InlineItems]:
         """Forget all splits, and return their items that have no results."""

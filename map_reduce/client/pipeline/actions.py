@@ -112,6 +112,9 @@ class Actions(Generic[T_co]):
         Args:
             ordered: if false, items come as soon as they are ready.
         """
+        return self._runner.while_open(self._loop(ordered))
+
+    def _loop(self, ordered: bool) -> Iterator[T_co]:
         handle = self._start_for_loop()
         try:
             yield from handle.stream(ordered=ordered)
@@ -363,16 +366,17 @@ class Actions(Generic[T_co]):
             handle.release()
 
     def _start_to_stream(
-        self, action: str, name: str = "", *, is_open: bool = False
+        self, action: str, name: str = "", *, is_open: bool = False, has_loop: bool = False
     ) -> PipelineHandle[T_co]:
         with one_run():
             planned = self._plan(action, plan.StoreItems())
-            return self._start(planned._replace(streams=True, is_open=is_open), name)
+            planned = planned._replace(streams=True, is_open=is_open, has_loop=has_loop)
+            return self._start(planned, name)
 
     def _start_for_loop(self, name: str = "", *, is_open: bool = False) -> PipelineHandle[T_co]:
         """Start a run that only a loop reads. It ends with the script, even if the loop's iterator
         is never closed."""
-        handle = self._start_to_stream("iteration", name, is_open=is_open)
+        handle = self._start_to_stream("iteration", name, is_open=is_open, has_loop=True)
         self._runner.end_with_script(handle)
         return handle
 

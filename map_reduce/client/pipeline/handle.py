@@ -15,7 +15,7 @@ from map_reduce.client.results.fetch import read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
 from map_reduce.errors import ConfigError, JobError
-from map_reduce.messages import JobStatus, OutputPart, StreamPosition, parts_to_splits
+from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
@@ -182,11 +182,11 @@ class PipelineHandle(JobControl, Generic[T]):
                 with self._waiting(timeout_s) as start_s:
                     status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)
                 bar.make_room()
-                if status.progress.phase == "done":
+                if status.failure is not None:
+                    yield from order.add(self._reader.parts(status))
+                if status.progress.phase in ENDED:
                     break
                 position, ready = take_ready(status, position)
-                if status.failure is not None and not ready:
-                    break
                 yield from order.add(ready)
         with self._waiting(timeout_s) as start_s:
             status = self._await_items(start_s, timeout_s)

@@ -48,13 +48,14 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 
 
 class Planned(NamedTuple):
-    """A plan, and the data that its feeds refer to by number. ``streams`` and ``is_open`` are as
+    """A plan, and the data that its feeds refer to by number. The other fields are as
     in ``StagePlan``."""
 
     plan: PipelinePlan
     sources: tuple[steps.SourceFacts, ...]
     streams: bool = False
     is_open: bool = False
+    has_loop: bool = False
 
 
 def plan_pipeline(

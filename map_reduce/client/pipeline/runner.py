@@ -7,8 +7,8 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -23,7 +23,7 @@ from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.recognition import recognise_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
-from map_reduce.errors import FunctionError, shortened
+from map_reduce.errors import ClusterError, FunctionError, JobError, JobLostError, shortened
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.job import TTL_S_MAX, Job, Options
@@ -34,6 +34,8 @@ from map_reduce.util.redaction import redact_links
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.staging import Staging
+
+T = TypeVar("T")
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
 """The fields of a plan's parts that hold functions of the user."""
@@ -105,6 +107,7 @@ class PipelineRunner:
                 staging,
                 streams=planned.streams,
                 is_open=planned.is_open,
+                has_loop=planned.has_loop,
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
@@ -117,6 +120,18 @@ class PipelineRunner:
         """Cancel and delete a job when this script ends, also on a cluster."""
         handle._outlives = False
         self._release_at_end(handle)
+
+    def while_open(self, results: Iterator[T]) -> Iterator[T]:
+        """Yield the results of a run that ends with the server, and say so if it has."""
+        try:
+            yield from results
+        except (JobError, ClusterError):
+            if not self.session.is_closed:
+                raise
+            raise JobLostError(
+                "the ServerInterface was closed before this loop had all its results. Put the loop "
+                "inside the `with` block, or call list() on the results there"
+            ) from None
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
@@ -149,6 +164,7 @@ class PipelineRunner:
         *,
         streams: bool = False,
         is_open: bool = False,
+        has_loop: bool = False,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -166,6 +182,7 @@ class PipelineRunner:
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
             streams=streams,
             is_open=is_open,
+            has_loop=has_loop,
         )
         if streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
             inputs = [_with_quick_start(data) for data in inputs]

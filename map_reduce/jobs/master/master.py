@@ -612,7 +612,8 @@ class JobMaster:
         elif isinstance(effect, Commit):
             stages = self.state.stages
             assert stages is not None
-            if effect.ending is not None and stages.needs_restart(effect.ending):
+            is_read = scheduler.stream is not None and scheduler.stream.is_read
+            if effect.ending is not None and stages.needs_restart(effect.ending) and not is_read:
                 self._restart(stages, effect.ending)
                 return
             with self._lock:

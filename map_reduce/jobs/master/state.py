@@ -29,8 +29,6 @@ from map_reduce.messages.identifiers import Address
 
 COUNTERS_IN_LINE_MAX = 20
 
-READY_PARTS_MAX = 1000
-
 
 class MasterState:
     """The state of one master that other threads can see.
@@ -94,10 +92,12 @@ class MasterState:
         return 0 if self.journal is None else self.journal.epoch
 
     def _ready_after(self, position: StreamPosition) -> tuple[OutputPart, ...]:
-        if self.scheduler is None or self.scheduler.stream is None:
+        scheduler = self.scheduler
+        if scheduler is None or scheduler.stream is None:
             return ()
-        first = position.parts if position.epoch == self._epoch else 0
-        return parts_from(0, tuple(self.scheduler.stream.ready[first : first + READY_PARTS_MAX]))
+        if scheduler.ending is not None and scheduler.ending.failure is not None:
+            return ()  # they come with the failure, unless the job restarts
+        return scheduler.stream.read(position.parts if position.epoch == self._epoch else 0)
 
     def tasks(self) -> Message:
         """The states of the job's tasks, as far as this master knows them."""

@@ -65,8 +65,9 @@ The rules:
     starts with a share of these limits (``call_stage.py``), and is never backed up or moved. If
     all calls fail, the job fails (``breaker.py``).
 12. **Stream.** If a client reads the last stage while it runs, its parts are listed as soon as they
-    cannot change (``streaming.py``). A bad input record fails the job only when all records before
-    it are mapped, as it would in a loop. The client of an open job adds its splits (FeedJob).
+    cannot change (``streaming.py``). Its tasks begin in the order of the input. A failed task ends
+    the job only when all records before the failed one are mapped, as it would in a loop. The
+    client of an open job adds its splits (FeedJob).
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
 maps, the loss or return of a node, and the start of a reduce task (its message names every map
@@ -116,7 +117,7 @@ from map_reduce.jobs.scheduling.states import (
 )
 from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures
 from map_reduce.jobs.scheduling.stored import JobEnd
-from map_reduce.jobs.scheduling.streaming import OPEN_IDLE_S_MAX, PartStream
+from map_reduce.jobs.scheduling.streaming import PartStream
 from map_reduce.jobs.scheduling.task_divider import TaskDivider
 from map_reduce.jobs.scheduling.task_queue import TaskQueue, assign_tasks
 from map_reduce.jobs.scheduling.tasks import (
@@ -238,7 +239,7 @@ class JobScheduler:
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
         self.divider = TaskDivider(self.ledger)
-        self.stream = PartStream(is_open=stage.is_open) if stage.streams else None
+        self.stream = PartStream(self.ledger, self.divider, now_s) if stage.streams else None
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage(stage.label, now_s)
@@ -273,7 +274,6 @@ class JobScheduler:
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
         self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s)
-        self._worked_s = now_s  # when an open job last had work
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -311,8 +311,9 @@ class JobScheduler:
                 self._on_room_again(event.node)
             case GivenBack():
                 self._on_given_back(event)
-            case FeedJob():
-                self._on_fed(event)
+            case FeedJob() if self.stream is not None:
+                for task in self.stream.feed(event, self._now_s):
+                    self.map_queue.add(task)
             case Tick():
                 self._on_tick()
             case Cancel():
@@ -350,10 +351,6 @@ class JobScheduler:
     def parts_ready(self) -> int:
         """How many parts a client can read before the end."""
         return 0 if self.stream is None else len(self.stream.ready)
-
-    @property
-    def _takes_input(self) -> bool:
-        return self.stream is not None and self.stream.takes_input
 
     def figures(self) -> Figures:
         """The cost of the committed tasks. Takes time in proportion to their number."""
@@ -397,16 +394,8 @@ class JobScheduler:
             self._assign()
             if backs_up and self.calls is None:
                 self._back_up()
-        elif not self._takes_input:
+        elif not (self.stream and self.stream.takes_input):
             self._end(JobPhase.DONE, parts=ledger.parts())
-
-    def _on_fed(self, event: FeedJob) -> None:
-        known = len(self.ledger.maps)
-        if self.stream is None or not self.stream.takes_input or event.first > known:
-            return
-        self.stream.takes_input, self._worked_s = not event.is_last, self._now_s
-        for task in self.ledger.add_splits(event.splits[known - event.first :]):
-            self.map_queue.add(task)
 
     def _on_taken_over(self, event: TakenOver) -> None:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
@@ -422,9 +411,8 @@ class JobScheduler:
                 self.calls.divide_tasks()
             for member, holding in event.holdings.items():
                 self._note_restored(member, holding.restored)
-            for task in self.ledger.map_tasks():
-                if self.stream is not None and task.output is not None:
-                    self.stream.add(task, is_ready=True)
+            if self.stream is not None:
+                self.stream.restore()
             self._fill_queues()
             self._reclaim_outputs()
             self._job_step(JobStep.PLANNED)
@@ -468,6 +456,8 @@ class JobScheduler:
         self._progress.close(self._real_s)
         self.commits.ended()
         tally = self.ledger.final_tally(parts if phase is JobPhase.DONE else None)
+        if self.stream is not None and phase is not JobPhase.CANCELLED:
+            parts = self.stream.parts_at_end(has_failed=failure is not None)
         if secrets := self.spec.functions.secrets:
             from map_reduce.jobs.history import secrecy  # late: few jobs hold a secret
 
@@ -475,7 +465,7 @@ class JobScheduler:
             tally = secrecy.conceal_tally(tally, secrets)
         self.ending = JobEnd(
             self._progress.show(phase, self.ledger, self._real_s),
-            () if self.ledger.stage.is_open else parts,  # its client has them all
+            parts,
             failure,
             tally=tally,
             figures=self.figures(),
@@ -715,7 +705,7 @@ class JobScheduler:
                 attempt.node.outputs[done] = None
                 self.divider.sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
                 if self.stream is not None:
-                    self.stream.add(done, is_ready=self.ledger.stage.is_open)
+                    self.stream.add(done)
             if not self.ledger.stage.is_open:
                 self.commits.won(done, self._now_s)
             if not isinstance(done, ReduceTask):
@@ -735,21 +725,19 @@ class JobScheduler:
             if not self.ledger.stage.is_open:
                 self.commits.failed(task, self._now_s)
             self._back_to_pending(task)
-        elif self.stream and isinstance(task, MapTask) and outcome.suspect is not None:
-            self.stream.failure, self.stream.takes_input = failure, False
-            self._stop_at(task, outcome.record)
+        elif self.stream and isinstance(task, MapTask) and self.stream.postpone(failure):
+            self._give_up_from(task)
+            if self.stream.cut_at_failure(task, outcome, self.map_queue):
+                self._back_to_pending(task)
         else:
             self._fail(failure)
 
-    def _stop_at(self, task: MapTask, record: int) -> None:
-        """Give up a task from this input record on, and all later tasks: rule 12."""
+    def _give_up_from(self, task: MapTask) -> None:
+        """Give up this task and all later ones: rule 12."""
         for attempt in list(self.attempts.values()):
             if attempt.task.place >= task.place:
                 self._drop(attempt, stop=True)
         self.map_queue = TaskQueue(other for other in self.map_queue if other.place < task.place)
-        if self.divider.cut_off(task, record):
-            task.endings = ()
-            self._back_to_pending(task)
 
     def _on_nodes_known(self, event: NodesKnown) -> None:
         slots_before = self.nodes.slots_total
@@ -775,11 +763,8 @@ class JobScheduler:
             now_s, self.limits.node_silence_s_max, self.limits.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
-        if self.ledger.maps_missing:
-            self._worked_s = now_s
-        elif self.stream is not None and self.stream.takes_input:
+        if self.stream is not None and self.stream.is_idle(now_s):
             self._stall_timeout.served(now_s)
-            self.stream.takes_input = now_s - self._worked_s < OPEN_IDLE_S_MAX
         # A batch that cannot be written is a problem of the ledger, not of a node.
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()
@@ -839,7 +824,8 @@ class JobScheduler:
             return
         task.step(TaskStep.ALL_ATTEMPTS_GONE)
         task.is_repeat = True
-        (self.map_queue if isinstance(task, MapTask) else self.final_queue).put_back(task)
+        queue = self.map_queue if isinstance(task, MapTask) else self.final_queue
+        queue.put_back(task, in_order=self.stream is not None)
 
     def _stop_unwanted(self, attempt_id: AttemptId, member: Member) -> None:
         """Stop an attempt that is not needed, unless its output counts."""

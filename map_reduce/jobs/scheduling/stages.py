@@ -17,8 +17,10 @@ An engine can lose the output of stages (``engines/stage_parts.py``). The job th
 goes back to its *checkpoint*, and drops the ends of all stages after it. So no task reads outputs
 of two runs of a stage. The checkpoint is the end of the last stage with calls, which must not be
 repeated, or else the job's beginning. The script keeps the outputs that are read during or after
-such a stage, and those that a stage which streams reads. After a restart it keeps all outputs, so a
-job restarts only once.
+such a stage. After a restart it keeps all outputs, so a job restarts only once.
+
+A job cannot restart after a client has read parts of its stream. So if it is started for a loop,
+the script also keeps the input of the stage that streams.
 
 A job without a plan is a single stage with the number 0.
 """
@@ -145,7 +147,8 @@ class StageSequence:
         return self._current.calls is not None or self.number in _list_read_stages(readers)
 
     def _is_repeatable(self, stage: Stage) -> bool:
-        return stage.calls is None and not self._streams(stage)
+        has_loop = self._spec.plan is not None and self._spec.plan.has_loop
+        return stage.calls is None and not (has_loop and self._streams(stage))
 
     def _streams(self, stage: Stage) -> bool:
         """Whether a client can read the stage's output while it runs."""
@@ -315,9 +318,13 @@ class StageSequence:
         """Return the job's progress, from that of its current stage and the job's end."""
         if not self._stages:
             return current
+        summary = stage_totals.summarize(self._current, current, ending)
+        if self._spec.plan is not None and self._spec.plan.is_open and current.phase != "done":
+            summary = replace(summary, fraction=0.0, is_open=True)
+            current = replace(current, left=None)
         stages = (
             *(end.summary for end in self._ends),
-            stage_totals.summarize(self._current, current, ending),
+            summary,
             *(
                 StageProgress(stage.name, has_calls=stage.calls is not None)
                 for stage in self._stages[self.number :]

@@ -162,8 +162,9 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
 class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     """How a job has ended: ``progress.phase`` is done, failed or cancelled.
 
-    For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. The
-    fields after the figures are for the job's history (``jobs/history``).
+    For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. A failed
+    job has parts only if it streams. The fields after the figures are for the job's history
+    (``jobs/history``).
     """
 
     progress: Progress

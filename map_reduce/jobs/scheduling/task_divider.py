@@ -58,8 +58,11 @@ class TaskDivider:
             self._requeue(self._ledger.part(task, at, task.bytes_before(at)), queue)
 
     def _requeue(self, rest: MapTask, queue: TaskQueue) -> None:
-        """Queue the rest of a task: first if the client reads the results in their order."""
-        (queue.put_back if self._ledger.stage.streams else queue.add)(rest)
+        """Queue the rest of a task: in its place if the client reads the results in their order."""
+        if self._ledger.stage.streams:
+            queue.put_back(rest, in_order=True)
+        else:
+            queue.add(rest)
 
     def cut_off(self, task: MapTask, record: int) -> bool:
         """Let the task end before this record of its split. Returns False if it cannot, or would
@@ -82,5 +85,5 @@ class TaskDivider:
         if left.end is None and rest.known > rest.first:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             beyond = self._ledger.part(left, rest.known, known_bytes)
-            queue.put_back(beyond)  # first, as it may be the largest part
+            queue.put_back(beyond, in_order=self._ledger.stage.streams)  # it may be the largest
         self._requeue(left, queue)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.placement import NodeTable
@@ -84,12 +84,18 @@ class TaskQueue:
             (self._readers if task.readers_only else self._anywhere).append(task)
             self._count += 1
 
-    def put_back(self, task: Task) -> None:
-        """Add a task that was given out before, ahead of the others."""
+    def put_back(self, task: Task, *, in_order: bool = False) -> None:
+        """Add a task that was given out before, ahead of the others.
+
+        Args:
+            in_order: only ahead of those with later input. Few tasks with earlier input can wait.
+        """
         if task.avoid:
             self._restricted.setdefault(NodeConstraints.of(task), deque()).append(task)
         else:
-            (self._readers if task.readers_only else self._anywhere).appendleft(task)
+            queue = self._readers if task.readers_only else self._anywhere
+            earlier = takewhile(lambda other: in_order and other.place < task.place, queue)
+            queue.insert(len([*earlier]), task)
         self._count += 1
 
     def has_for(self, node: NodeState, nodes: NodeTable) -> bool:

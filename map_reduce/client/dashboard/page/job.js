@@ -80,7 +80,7 @@ export function jobView(main, id, told, scale = null) {
       runs: main.id === "main" && job.runs?.length > 0 && { id: job.id, runs: job.runs, time_s: progress.elapsed_s },
     };
     for (const [name, update] of Object.entries(sections)) update(values[name] || null);
-    if (main.id === "main") document.title = `${over ? job.state : `${Math.floor(progress.fraction * 100)} %`} · ${job.title} · map-reduce`;
+    if (main.id === "main") document.title = `${over ? job.state : progress.is_open ? "open" : `${Math.floor(progress.fraction * 100)} %`} · ${job.title} · map-reduce`;
   };
   scale?.views.push(show);
   const resize = new ResizeObserver(show);
@@ -192,7 +192,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
   const mapped = progress.bytes_total && share(progress.maps) < 1 ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
-  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : left(span);
+  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : progress.is_open ? "open for more items" : left(span);
   const { calls } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
