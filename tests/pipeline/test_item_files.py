@@ -104,7 +104,7 @@ def test_no_items_give_one_empty_file(save, format, tasks):
 
 
 @pytest.mark.parametrize("format", FORMATS)
-def test_files_keep_the_order_and_are_not_written_again(save, format, tmp_path):
+def test_files_keep_the_order_and_are_copies_of_what_tasks_wrote(save, format, tmp_path):
     items = many_rows(3000)
     if format.startswith(("lines", "text")):
         items = [row["text"] for row in items]
@@ -113,7 +113,8 @@ def test_files_keep_the_order_and_are_not_written_again(save, format, tmp_path):
     paths = save(format, items[:2990], [], items[2990:])
     assert len(paths) == 2
     assert read(format, paths) == items
-    assert paths[0].samefile(tmp_path / "task-0")
+    assert paths[0].read_bytes() == (tmp_path / "task-0").read_bytes()
+    assert not paths[0].samefile(tmp_path / "task-0")
 
 
 @pytest.mark.parametrize("format", TABLE_FORMATS)

@@ -71,7 +71,7 @@ def test_invalid_skip_limits_are_refused(arguments: dict[str, Any]) -> None:
         {"on_bad_record": "skip:101%"},
         {"timeout_s": 0},
         {"timeout_s": -1.0},
-        {"timeout_s": float("inf")},
+        {"timeout_s": float("nan")},
         {"timeout_s": "10"},
         {"memory_mb_max": 1},
         {"memory_mb_max": 1024.0},

@@ -30,7 +30,7 @@ CLIENTS_ASK = {
     *("GetCluster", "GetNeighbours", "FindSuccessor", "GetNode", "Ping"),
     *("GetPlace", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
-    *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
+    *("SubmitJob", "GetJob", "GetTasks", "FeedJob", "CancelJob", "ReleaseJob"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
 }

@@ -394,7 +394,7 @@ RESULTS = [
     ([np.array([1]), np.array([0.5])], [[1.0], [0.5]]),
     *[([value], BAD) for value in (1 << 300, Fraction(1, 3), 1j, MONTH, Decimal("NaN"), [ID])],
     ([time(1, tzinfo=timezone.utc)], BAD),
-    ([np.ma.masked_array([1, 2], [False, True])], BAD),
+    ([np.ma.masked_array(["a", "b"], [False, True])], [["a", None]]),
     ([[{b"a": 1}]], BAD),
     ([[Decimal("0.1")], [0.5]], BAD),
     *[([Decimal("0.1"), number], BAD) for number in (1e-40, float("nan"), float("inf"))],
