@@ -1,12 +1,15 @@
 """Stories of a scheduler whose stage streams: rule 12."""
 
+import math
+
 import pytest
 from msgspec.structs import replace
 from scheduling_fakes import RECORDS, FakeCluster, failed_at, items, job, member, scheduler_of
 
+from map_reduce.jobs.scheduling.call_tasks import count_streamed_records
 from map_reduce.jobs.scheduling.streaming import OPEN_IDLE_S_MAX
 from map_reduce.jobs.scheduling.tasks import StageTasks
-from map_reduce.messages import FeedJob
+from map_reduce.messages import CallLimits, FeedJob
 
 
 def streaming_cluster(splits, *, is_open=False, **limits):
@@ -102,6 +105,14 @@ def test_records_that_are_given_back_begin_in_the_order_of_the_input():
     places = [task.place for task in cluster.scheduler.map_queue]
     assert len(places) > 2
     assert places == sorted(places)
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "left", "task_s"), [(1, 9999, 4), (9, 9999, 9), (math.inf, 9999, 30), (99, 96, 6)]
+)
+def test_tasks_with_calls_grow_while_the_stage_runs(waited_s, left, task_s):
+    limits = CallLimits(concurrency=4)
+    assert count_streamed_records(limits, 2, 1 / 8, waited_s, left) == 8 * task_s
 
 
 def test_repeated_early_and_late_splits_are_mapped_once():

@@ -25,7 +25,6 @@ from map_reduce.jobs.scheduling.partitioning import (
 )
 from map_reduce.jobs.scheduling.states import TaskState, TaskStep
 from map_reduce.jobs.scheduling.stored import KEPT_BYTES, SHARD_BYTES_MAX, WIN_BYTES, maps_per_shard
-from map_reduce.jobs.scheduling.streaming import part_with_span
 from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
@@ -47,6 +46,7 @@ from map_reduce.messages import (
     MapWork,
     Outcome,
     OutputPart,
+    PartSpan,
     ReduceOutput,
     ReduceWork,
     Source,
@@ -377,6 +377,15 @@ class Ledger:
 
     def _kept(self) -> list[KeptOutput]:
         return [task.output.kept for task in self.map_tasks() if task.output and task.output.kept]
+
+
+def part_with_span(task: MapTask) -> OutputPart:
+    """Return the part of a committed task, with the place of its records in the input."""
+    assert task.output is not None
+    assert task.output.kept is not None
+    end = 0 if task.following is None else task.following.first
+    span = PartSpan(task.index, task.first, end, task.output.counts.wall_s)
+    return replace(task.output.kept.part, span=span)
 
 
 def _with_parts(heads: Iterable[MapTask]) -> Iterator[MapTask]:

@@ -200,6 +200,7 @@ class StageSequence:
             reduces_quickly=stage.reduces_quickly,
             streams=self._streams(stage),
             is_open=plan.is_open,
+            has_loop=plan.has_loop,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks

@@ -13,19 +13,13 @@ written with the failure, so a client gets them from any node.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from msgspec.structs import replace
-
 from map_reduce.errors import BlockMissingError
+from map_reduce.jobs.scheduling.ledger import Ledger, part_with_span
 from map_reduce.jobs.scheduling.stored import parts_from
+from map_reduce.jobs.scheduling.task_divider import TaskDivider
+from map_reduce.jobs.scheduling.task_queue import TaskQueue
 from map_reduce.jobs.scheduling.tasks import MapTask
-from map_reduce.messages import Failed, Failure, FeedJob, OutputPart, PartSpan
-
-if TYPE_CHECKING:
-    from map_reduce.jobs.scheduling.ledger import Ledger
-    from map_reduce.jobs.scheduling.task_divider import TaskDivider
-    from map_reduce.jobs.scheduling.task_queue import TaskQueue
+from map_reduce.messages import Failed, Failure, FeedJob, OutputPart
 
 OPEN_IDLE_S_MAX = 3600.0
 """An open job ends after so long without work: its client is probably gone."""
@@ -127,12 +121,3 @@ class PartStream:
         assert task.following is not None
         queue.put_back(task.following, in_order=True)
         return True
-
-
-def part_with_span(task: MapTask) -> OutputPart:
-    """Return the part of a committed task, with the place of its records in the input."""
-    assert task.output is not None
-    assert task.output.kept is not None
-    end = 0 if task.following is None else task.following.first
-    span = PartSpan(task.index, task.first, end, task.output.counts.wall_s)
-    return replace(task.output.kept.part, span=span)

@@ -54,7 +54,7 @@ class StageTasks(NamedTuple):
         label: the number under which people see it; 0 if there is none.
         is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
             stages read such an output.
-        streams, is_open: as in ``StagePlan``.
+        streams, is_open, has_loop: as in ``StagePlan``.
     """
 
     number: int = 0
@@ -69,6 +69,7 @@ class StageTasks(NamedTuple):
     reduces_quickly: bool = False
     streams: bool = False
     is_open: bool = False
+    has_loop: bool = False
 
 
 NO_STAGE = StageTasks()
