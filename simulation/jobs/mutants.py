@@ -87,7 +87,7 @@ def _deleting_all_outputs(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _listing_at_once(self: Any, task: Any) -> None:
-    self.ready.append(streaming.part_with_span(task))
+    self.ready.append(ledger.part_with_span(task))
 
 
 def _without_stage_ends(self: Any) -> Any:
