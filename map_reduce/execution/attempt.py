@@ -134,7 +134,7 @@ def run_attempt(
         if isinstance(order.work, CountWork):
             from map_reduce.readers.line_counts import count_lines
 
-            keep_alive = TaskView(order, None, tracker).keep_alive
+            keep_alive = TaskView(order, local, tracker).keep_alive
             return Counted(tuple(count_lines(order.work.parts, keep_alive))), None
         with (
             _rare_garbage_collection(),
@@ -142,7 +142,7 @@ def run_attempt(
             logged_warnings(raises=False),
             providing_origins(tracker.tell_origin),
             using_clock_pause(lambda: tracker.window.paused()),
-            running(TaskView(order, local.split, tracker)),
+            running(TaskView(order, local, tracker)),
             _providing_converters(functions),
         ):
             functions = select_functions(functions, order, local, tracker)

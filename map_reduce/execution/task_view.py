@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cached_property
-from pathlib import Path
 
 from msgspec.structs import replace
 
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages import names
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split, SplitGroup
 from map_reduce.messages.work import MapWork, ReduceWork, StartAttempt, WholeWork
 from map_reduce.util.running_task import RunningTask
@@ -18,13 +19,15 @@ SPLITS_MAX = 1 << 24
 
 
 class TaskView(RunningTask):
-    """The task of an attempt. ``block`` is the file with its split, if that is a block."""
+    """The task of an attempt."""
 
-    def __init__(self, order: StartAttempt, block: Path | None, tracker: ProgressTracker) -> None:
+    def __init__(self, order: StartAttempt, local: LocalInput, tracker: ProgressTracker) -> None:
         work = order.work
         self._split = work.split if isinstance(work, MapWork | WholeWork) else None
         self.input = getattr(work, "input", 0)
-        self._block = block
+        sides = zip(order.side_inputs, local.side_inputs, strict=True)
+        self.shared_files = {names.last_part(side.end.name): path for side, path in sides}
+        self._block = local.split
         self._tracker = tracker
         if isinstance(work, ReduceWork):
             self.number = work.first_partition

@@ -106,6 +106,15 @@ def input_block(job_id: str, number: int, choice: int = 0) -> str:
     return _chosen(f"{job_id}/input/{number}", choice)
 
 
+def shared_block(job_id: str, name: str) -> str:
+    """A block that the client of an open job stores for several of its splits."""
+    return f"{job_id}/input/{name}"
+
+
+def last_part(name: str) -> str:
+    return name.rpartition("/")[2]
+
+
 def dataset_block(job_id: str, number: int, choice: int = 0) -> str:
     """A block that outlives the job until it is deleted, because other jobs read it."""
     return _chosen(f"{job_id}/data/{number}", choice)

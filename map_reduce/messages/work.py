@@ -131,11 +131,18 @@ class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
 
 class SideInput(msgspec.Struct, frozen=True, array_like=True):
     """Data that every task of a stage needs: all output of an earlier stage, or its samples. The
-    block ``end`` lists them (``StageEnd``)."""
+    block ``end`` lists them (``StageEnd``). With stage 0, that block itself is the data."""
 
     stage: Count
     end: BlockRef
     is_sample: bool = False
+
+
+class SplitNeeds(msgspec.Struct, frozen=True, array_like=True):
+    """What the tasks of one split of an open job get in place of those of their job and stage."""
+
+    functions: Functions
+    side_inputs: tuple[SideInput, ...] = ()
 
 
 class WrittenLine(msgspec.Struct, frozen=True, array_like=True):

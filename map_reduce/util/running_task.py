@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from pathlib import Path
+from types import MappingProxyType
 
 
 class RunningTask:
@@ -13,10 +15,12 @@ class RunningTask:
     Attributes:
         number: differs between the map tasks of a job, and between its reduce tasks.
         input: the number of the input that it maps, in a stage or in a job with a seed.
+        shared_files: the files of the blocks that its split shares with others, by their names.
     """
 
     number = 0
     input = 0
+    shared_files: Mapping[str, Path] = MappingProxyType({})
 
     def keep_alive(self) -> None:
         """Start the time limit of the present record or key again. Any thread can call this."""

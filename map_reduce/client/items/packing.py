@@ -1,0 +1,178 @@
+"""Pickles the calls of an executor, without the parts that many calls share.
+
+    function, arguments ─┬─ the user's functions, classes and modules ─▶ definitions: a code bundle
+                         ├─ the memory of large arrays ────────────────▶ a block each
+                         └─ all else, also the variables of closures ──▶ the call's own pickle
+
+A worker process loads a single code bundle. So each function has a bundle and processes of its own.
+The bundle is made again if a call needs a further definition, or if one of its functions names a
+global that now has another value. Arrays are recognised by their bytes, so a changed one is new.
+"""
+
+from __future__ import annotations
+
+import io
+import threading
+import types
+import weakref
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any
+
+from map_reduce.client.items.split_needs import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.errors import InputTypeError
+from map_reduce.execution.pipeline.submitted_calls import PackedCall, find_definition
+from map_reduce.pickling.arrays import ArrayPickler
+from map_reduce.pickling.pickler import DeferredCall
+from map_reduce.util.bytecode import global_names
+
+SHARED_BYTES_MIN = 1 << 20
+"""A smaller array travels with each call."""
+
+SHARED_PER_CALL_MAX = 64
+"""Each takes a file descriptor in the worker."""
+
+SAMPLED_BYTES = 256
+"""So many bytes of an array find the earlier array with which it is compared."""
+
+BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
+"""Bounds for a program that makes ever new functions or classes."""
+
+Definitions = Mapping[Hashable, Any]
+"""Functions, classes and modules, by tokens that are made of their ``id``."""
+
+
+class CallPacker:
+    """Packs the calls of one executor. Any thread can use it.
+
+    Args:
+        pickle_code: returns the functions for workers that have these definitions.
+    """
+
+    def __init__(self, pickle_code: Callable[[Definitions], CodeBytes]) -> None:
+        self._pickle_code = pickle_code
+        self._lock = threading.Lock()
+        self._bundles: dict[Hashable, _CallBundle] = {}  # by the first definition of their calls
+        self._shared: weakref.WeakValueDictionary[Hashable, SharedBytes]
+        self._shared = weakref.WeakValueDictionary()
+        self._latest: tuple[SharedBytes, ...] = ()  # kept, although their calls may have ended
+
+    def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
+        """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
+        try:
+            data, pickler = _dump(call)
+        except MemoryError:
+            raise
+        except Exception as error:  # a user's __reduce__ can raise anything
+            raise InputTypeError(_explain(call, error)) from error
+        buffers: list[bytes | str] = []
+        shared: dict[SharedBytes, None] = {}
+        with self._lock:
+            for buffer in pickler.buffers:
+                if buffer.nbytes < SHARED_BYTES_MIN or len(shared) == SHARED_PER_CALL_MAX:
+                    buffers.append(bytes(buffer))
+                else:
+                    shared[block := self._share(buffer)] = None
+                    buffers.append(block.name)
+            self._latest = tuple(shared) or self._latest
+            code = self._find_bundle(pickler.definitions).code
+        return (data, buffers), ItemNeeds(code, tuple(shared))
+
+    def _share(self, buffer: memoryview) -> SharedBytes:
+        key = buffer.nbytes, bytes(buffer[:: buffer.nbytes // SAMPLED_BYTES + 1])
+        known = self._shared.get(key)
+        if known is None or not known.data.startswith(buffer):  # == would be far slower
+            known = self._shared[key] = SharedBytes(bytes(buffer))
+        return known
+
+    def _find_bundle(self, needed: Definitions) -> _CallBundle:
+        first = next(iter(needed), None)
+        bundle = self._bundles.pop(first, None)
+        if bundle is None or not bundle.serves(needed):
+            if bundle is not None and len(bundle.definitions) < DEFINITIONS_MAX:
+                needed = {**bundle.definitions, **needed}
+            bundle = _CallBundle(needed, self._pickle_code(needed))
+        self._bundles[first] = bundle
+        if len(self._bundles) > BUNDLES_MAX:
+            del self._bundles[next(iter(self._bundles))]
+        return bundle
+
+
+class _CallBundle:
+    """Pickled definitions, and the values that the globals of their functions had then."""
+
+    def __init__(self, definitions: Definitions, code: CodeBytes) -> None:
+        self.definitions = definitions
+        self.code = code
+        self._globals = [
+            (function.__globals__, name, function.__globals__.get(name))
+            for function in definitions.values()
+            if isinstance(function, types.FunctionType)
+            for name in global_names(function.__code__)
+        ]
+
+    def serves(self, needed: Definitions) -> bool:
+        return needed.keys() <= self.definitions.keys() and all(
+            namespace.get(name) is value for namespace, name, value in self._globals
+        )
+
+
+class _CallPickler(ArrayPickler):
+    """Refers to the user's functions, classes and modules by tokens, and collects them."""
+
+    def __init__(self, file: Any) -> None:
+        super().__init__(file)
+        self.definitions: dict[Hashable, Any] = {}
+
+    def _refer(self, value: Any) -> Any:
+        self.definitions[id(value)] = value
+        return find_definition, (id(value),)
+
+    def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
+        return self._refer(value)
+
+    def reduce_own_module(self, module: types.ModuleType) -> Any:
+        return self._refer(module)
+
+    def class_by_value(self, value: type) -> Any:
+        return self._refer(value)
+
+    def function_by_value(self, function: types.FunctionType) -> Any:
+        """Of a lambda or an inner function, only the code with its globals is a definition."""
+        if self._locate(function) is not None:
+            return self._refer(function)
+        code, namespace = function.__code__, function.__globals__
+        token = id(code), id(namespace)
+        cells = tuple(types.CellType() for _ in code.co_freevars)
+        self.definitions[token] = types.FunctionType(code, namespace, None, None, cells)
+        template = DeferredCall(find_definition, (token,))
+        self.globals_ref[id(namespace)] = DeferredCall(getattr, (template, "__globals__"))
+        return super().function_by_value(function)
+
+    def used_globals(
+        self,
+        function: types.FunctionType,
+        owner: types.ModuleType | None,
+        annotations: Mapping[str, Any],
+    ) -> dict[str, Any]:
+        return {}
+
+
+def _dump(value: Any) -> tuple[bytes, _CallPickler]:
+    with io.BytesIO() as file:
+        pickler = _CallPickler(file)
+        pickler.dump(value)
+        return file.getvalue(), pickler
+
+
+def _explain(call: tuple[Any, ...], error: Exception) -> str:
+    from map_reduce.shipping.unpicklable import advice_for_item, find_unpicklable
+
+    function, arguments, keywords = call
+    parts = {"the function": function}
+    parts |= {f"argument {number}": value for number, value in enumerate(arguments, 1)}
+    parts |= {f"the argument {name!r}": value for name, value in keywords.items()}
+    for where, part in parts.items():
+        if (sentence := find_unpicklable(part, lambda value: _dump(value)[0])) is not None:
+            advice = advice_for_item(sentence).replace("what map", "what the function")
+            return f"{where} of the call cannot be sent to workers: {sentence} {advice}"
+    return f"the call cannot be pickled: {error}"

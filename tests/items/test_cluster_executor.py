@@ -1,0 +1,170 @@
+"""What ``server.executor`` does beyond the standard contract."""
+
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+import threading
+from concurrent.futures import wait
+
+import pytest
+
+from map_reduce import Options, ServerInterface
+from map_reduce.client.items import open_run
+from map_reduce.errors import (
+    ConfigError,
+    FunctionError,
+    JobCancelledError,
+    MapReduceError,
+    TaskTimeoutError,
+    WorkerDiedError,
+)
+
+pytestmark = pytest.mark.long
+
+WAIT_S = 30
+
+
+def run_script(folder, text):
+    (folder / "script.py").write_text(textwrap.dedent(text))
+    command = [sys.executable, "script.py"]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
+
+
+def test_many_functions_are_one_job_and_closures_share_processes(server):
+    known = {job.id for job in server.history()}
+    with server.executor() as pool:
+        closures = [pool.submit(lambda n=n: (n, os.getpid())) for n in range(40)]
+        others = [pool.submit(abs, -1), pool.submit(lambda: 2)]
+    assert [future.result()[0] for future in closures] == [*range(40)]
+    assert len({future.result()[1] for future in closures}) <= 2
+    assert [future.result() for future in others] == [1, 2]
+    (job,) = (job for job in server.history() if job.id not in known)
+    assert (job.name, job.state) == ("executor", "done")
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_call_that_kills_its_worker_fails_alone(server):
+    def work(number):
+        return os._exit(7) if number == 150 else number
+
+    with server.executor() as pool:
+        submitted = [pool.submit(work, number) for number in range(300)]
+        with pytest.raises(WorkerDiedError, match="7"):
+            submitted.pop(150).result(WAIT_S)
+        assert pool.submit(work, 1).result(WAIT_S) == 1
+    assert [future.result() for future in submitted] == [*range(150), *range(151, 300)]
+
+
+@pytest.mark.real_time("the time limit holds for the quick call too")
+def test_a_call_that_takes_too_long_fails_alone(server):
+    with server.executor(options=Options(timeout_s=0.2)) as pool:
+        slow, quick = pool.submit(signal.pause), pool.submit(abs, -1)
+    assert isinstance(slow.exception(), TaskTimeoutError)
+    assert quick.result() == 1
+
+
+def test_after_its_job_has_failed_it_begins_another(server, gate):
+    with server.executor() as pool:
+        pool.submit(abs, 1).result(WAIT_S)
+        (job,) = server.jobs()
+        server.attach(job.id).cancel()
+        assert isinstance(pool.submit(gate.waiter()).exception(WAIT_S), JobCancelledError)
+        assert pool.submit(abs, -2).result(WAIT_S) == 2
+
+
+def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, monkeypatch):
+    numpy = pytest.importorskip("numpy")
+    stored, put = [], server._session.blocks.put
+    monkeypatch.setattr(
+        server._session.blocks,
+        "put",
+        lambda name, data, *more, **named: stored.append(len(data)) or put(name, data, *more, **named),
+    )
+
+    def take(holder):
+        holder["array"][1] += 1
+        return holder["array"].sum()
+
+    array = numpy.zeros(1 << 19)
+    with server.executor() as pool:
+        before = [pool.submit(take, {"array": array}) for _ in range(10)]
+        array[12345] = 5
+        after = [pool.submit(take, {"array": array}).result(WAIT_S) for _ in range(3)]
+    assert [future.result() for future in before] + after == [1] * 10 + [6] * 3
+    assert sum(stored) // array.nbytes == 2
+
+
+def test_a_further_job_gets_the_functions_and_arrays_again(server, monkeypatch):
+    numpy = pytest.importorskip("numpy")
+    monkeypatch.setattr(open_run, "SPLITS_PER_JOB", 3)
+    array = numpy.ones(1 << 18)
+    with server.executor() as pool:
+        submitted = [pool.submit(lambda data, n=n: data.sum() + n, array) for n in range(5)]
+    assert [future.result() for future in submitted] == [len(array) + n for n in range(5)]
+
+
+def test_errors_name_what_cannot_be_sent(server):
+    namespace = {"__name__": "__main__", "lock": threading.Lock()}
+    exec("def guarded():\n    with lock: pass", namespace)
+    with server.executor() as pool:
+        assert "the argument 'guard'" in str(pool.submit(dict, guard=threading.Lock()).exception())
+        with pytest.raises(FunctionError, match="guarded cannot be sent.*'lock'"):
+            pool.submit(namespace["guarded"]).result()
+
+
+@pytest.mark.parametrize("option", [{"cache": True}, {"seed": 0}, {"on_bad_record": "skip"}])
+def test_options_for_whole_inputs_are_refused(server, option):
+    with pytest.raises(ConfigError, match=f"{next(iter(option))}.*server.map"):
+        server.executor(options=Options(**option))
+
+
+def test_ctrl_c_ends_running_calls(server):
+    with pytest.raises(KeyboardInterrupt), server.executor() as pool:  # noqa: PT012
+        submitted = [pool.submit(signal.pause) for _ in range(10)]
+        pool.submit(abs, 1).cancel()
+        raise KeyboardInterrupt
+    assert all(future.cancelled() or future.exception(0) for future in submitted)
+    assert not server.jobs()
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_end_of_the_server_ends_its_executors():
+    with ServerInterface(slots=1, quiet=True) as server:
+        pool = server.executor()
+        future = pool.submit(abs, -1)
+    assert future.result(0) == 1
+    server = ServerInterface(slots=1, quiet=True)
+    pool = server.executor()
+    future = pool.submit(signal.pause)
+    server.close()
+    assert not wait([future], 0).not_done
+    assert future.cancelled() or isinstance(future.exception(), MapReduceError)
+
+
+def test_a_script_with_its_own_module_that_forgets_shutdown(tmp_path):
+    (tmp_path / "helpers.py").write_text("OFFSET = 0\ndef shift(n): return n + OFFSET")
+    done = run_script(
+        tmp_path,
+        """
+        import dataclasses, helpers
+        from map_reduce import ServerInterface
+
+        @dataclasses.dataclass
+        class Point:
+            x: int
+
+        def scale(point):
+            return Point(helpers.shift(point.x) * factor)
+
+        helpers.OFFSET = 1
+        pool = ServerInterface(slots=2, quiet=True).executor()
+        for factor in (2, 3):
+            print(pool.submit(scale, Point(1)).result() == Point(2 * factor))
+        for n in range(20):
+            last = pool.submit(helpers.shift, n)
+        last.add_done_callback(lambda future: print(future.result()))
+        """,
+    )
+    assert (done.stdout, done.stderr) == ("True\nTrue\n20\n", "")

@@ -1,0 +1,118 @@
+"""``server.joblib_backend``, alone and under scikit-learn."""
+
+import os
+import signal
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.session.local_cluster import LocalCluster
+
+joblib = pytest.importorskip("joblib")
+numpy = pytest.importorskip("numpy")
+Parallel, delayed = joblib.Parallel, joblib.delayed
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def backend(server):
+    with joblib.parallel_config(backend=server.joblib_backend()):
+        yield
+    assert not server.jobs()
+
+
+def test_calls_run_in_workers_by_default(backend):
+    results = Parallel()(delayed(lambda n: (n, os.getpid()))(n) for n in range(200))
+    assert [n for n, _ in results] == [*range(200)]
+    assert os.getpid() not in {pid for _, pid in results}
+
+
+def test_one_slot_is_a_worker_too():
+    with ServerInterface(slots=1, quiet=True) as server:
+        assert Parallel(backend=server.joblib_backend())([delayed(os.getpid)()]) != [os.getpid()]
+
+
+def test_an_error_ends_the_other_calls_and_the_parallel_can_go_on(backend):
+    with Parallel() as parallel:
+        with pytest.raises(ValueError, match="invalid literal"):
+            parallel([delayed(signal.pause)(), delayed(int)("x")])
+        assert parallel([delayed(int)("1")]) == [1]
+
+
+def test_two_parallels_at_a_time(backend):
+    first = Parallel(return_as="generator")(delayed(abs)(-n) for n in range(30))
+    assert next(first) == 0
+    assert Parallel()(delayed(str)(n) for n in range(3)) == ["0", "1", "2"]
+    assert [*first] == [*range(1, 30)]
+
+
+def test_a_nested_parallel_stays_in_its_worker(backend):
+    def nested():
+        return {os.getpid(), *Parallel(2)(delayed(os.getpid)() for _ in range(4))}
+
+    assert [len(pids) for pids in Parallel()([delayed(nested)()])] == [1]
+
+
+def test_n_jobs_limits_the_calls_at_a_time(tmp_path):
+    def count_company(number):
+        import threading
+
+        (tmp_path / str(number)).touch()
+        threading.Event().wait(0.1)  # time is the subject: others get the chance to begin
+        company = len(os.listdir(tmp_path))
+        (tmp_path / str(number)).unlink()
+        return company
+
+    with ServerInterface(slots=4, quiet=True) as server:
+        parallel = Parallel(2, backend=server.joblib_backend())
+        assert max(parallel(delayed(count_company)(number) for number in range(6))) <= 2
+
+
+def test_a_shared_array_is_fetched_once(server, backend):
+    def look(array, at):
+        from map_reduce.util.running_task import running_task
+
+        (path,) = running_task().shared_files.values()
+        return array[at], path.name, path.stat().st_ino
+
+    array = numpy.arange(1 << 18)
+    results = Parallel()(delayed(look)(array, at) for at in range(20))
+    assert [result[0] for result in results] == [*range(20)]
+    assert len({result[1:] for result in results}) == 1
+
+
+@pytest.mark.real_time("nodes notice a death by real timeouts")
+def test_a_grid_search_on_three_nodes_survives_the_death_of_its_master(monkeypatch):
+    selection = pytest.importorskip("sklearn.model_selection")
+    from sklearn.linear_model import Ridge
+
+    random = numpy.random.default_rng(0)
+    features = random.normal(size=(20_000, 8))
+    target = features @ numpy.arange(8) + random.normal(size=len(features))
+
+    def search():
+        grid = selection.GridSearchCV(Ridge(), {"alpha": [0.1, 1e2, 1e3, 1e4, 1e5]}, cv=4)
+        return grid.fit(features, target).cv_results_["mean_test_score"]
+
+    with (
+        LocalCluster(3, slots=1) as cluster,
+        ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
+    ):
+
+        def kill_the_master():
+            (job,) = server.jobs()
+            (node,) = (node for node in cluster.nodes if str(node.address) == job.master)
+            node.process.kill()
+            killed.append(node.process.wait())
+
+        killed = []
+        monkeypatch.setattr(
+            joblib.parallel.AutoBatchingMixin,
+            "batch_completed",
+            lambda *_: killed or kill_the_master(),
+        )
+        with joblib.parallel_config(backend=server.joblib_backend()):
+            scores = search()
+    assert killed
+    assert scores == pytest.approx(search(), rel=1e-12)
