@@ -68,7 +68,7 @@ def test_a_call_that_takes_too_long_fails_alone(server):
 def test_after_its_job_has_failed_it_begins_another(server, gate):
     with server.executor() as pool:
         pool.submit(abs, 1).result(WAIT_S)
-        (job,) = server.jobs()
+        (job,) = (job for job in server.jobs() if job.name)
         server.attach(job.id).cancel()
         assert isinstance(pool.submit(gate.waiter()).exception(WAIT_S), JobCancelledError)
         assert pool.submit(abs, -2).result(WAIT_S) == 2
@@ -106,12 +106,12 @@ def test_a_further_job_gets_the_functions_and_arrays_again(server, monkeypatch):
 
 
 def test_errors_name_what_cannot_be_sent(server):
-    namespace = {"__name__": "__main__", "lock": threading.Lock()}
-    exec("def guarded():\n    with lock: pass", namespace)
+    namespace = {"__name__": "__main__", "numbers": (n for n in [1])}
+    exec("def take(): return next(numbers)", namespace)
     with server.executor() as pool:
         assert "the argument 'guard'" in str(pool.submit(dict, guard=threading.Lock()).exception())
-        with pytest.raises(FunctionError, match="guarded cannot be sent.*'lock'"):
-            pool.submit(namespace["guarded"]).result()
+        with pytest.raises(FunctionError, match=r"take cannot be sent.*'numbers'"):
+            pool.submit(namespace["take"]).result()
 
 
 @pytest.mark.parametrize("option", [{"cache": True}, {"seed": 0}, {"on_bad_record": "skip"}])
@@ -126,7 +126,7 @@ def test_ctrl_c_ends_running_calls(server):
         pool.submit(abs, 1).cancel()
         raise KeyboardInterrupt
     assert all(future.cancelled() or future.exception(0) for future in submitted)
-    assert not server.jobs()
+    assert not any(job.name for job in server.jobs())
 
 
 @pytest.mark.filterwarnings("error")

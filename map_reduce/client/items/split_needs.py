@@ -51,8 +51,8 @@ class NeededBlocks:
     def store(self, needs: ItemNeeds) -> SplitNeeds:
         """Store those that are missing. Raises ClusterError."""
         code = needs.code
-        ref = self._put(code)
-        functions = Functions(b"", ref, ref.digest, code.imports, code.secrets)
+        digest = code.name.encode()  # the block of a node that is alone has none
+        functions = Functions(b"", self._put(code), digest, code.imports, code.secrets)
         return SplitNeeds(functions, tuple(SideInput(0, self._put(one)) for one in needs.shared))
 
     def _put(self, block: SharedBytes) -> BlockRef:

@@ -32,6 +32,7 @@ from map_reduce.messages import (
     Answer,
     Answers,
     AttemptId,
+    BlockRef,
     DeleteStageData,
     Done,
     EndJob,
