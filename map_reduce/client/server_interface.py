@@ -22,6 +22,7 @@ from map_reduce.errors import ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
     from pathlib import Path
 
     from typing_extensions import Unpack
@@ -105,6 +106,7 @@ class ServerInterface:
         self._progress = progress
         self._lock = threading.Lock()
         self._last: JobHandle | None = None
+        self._has_executors = False
         self._session, self.where = open_session(address, certs, slots)
         self._session.is_quiet = quiet
         if self._session.is_embedded:
@@ -312,6 +314,42 @@ class ServerInterface:
         results = mapping.map_items(pipelines, function, iterables, ordered, options, limits)
         return pipelines.while_open(results)
 
+    def executor(self, *, options: Options | None = None) -> Executor:
+        """Return a :class:`concurrent.futures.Executor` that runs calls on all workers.
+
+        Its calls are one job, which ends with ``shutdown``. An exception belongs to the future of
+        its call, and has the worker's traceback as its cause. A call that ends its worker process
+        gets a ``WorkerDiedError``, and the others go on.
+
+        Args:
+            options: as for :meth:`map`, without ``cache``, ``seed``, ``on_bad_record`` and limits
+                for calls.
+        """
+        from map_reduce.client.items import executor
+
+        options = executor.check_call_options(options, "server.executor")
+        self._session.check_usable()
+        self._has_executors = True
+        return executor.ClusterExecutor(self._pipelines(), options, "executor")
+
+    def joblib_backend(self, *, options: Options | None = None) -> Any:
+        """Return a backend for ``joblib.parallel_config``, with which joblib uses all workers.
+
+        Each ``joblib.Parallel`` is one job. ``options`` are as for :meth:`executor`.
+
+        Raises:
+            ConfigError: joblib is not installed.
+        """
+        from map_reduce.client.items import executor
+
+        options = executor.check_call_options(options, "server.joblib_backend")
+        try:
+            from map_reduce.client.items.joblib_backend import JoblibBackend
+        except ImportError as error:
+            raise ConfigError(f"for a backend, run pip install joblib ({error})") from error
+        self._has_executors = True
+        return JoblibBackend(self._pipelines(), options)
+
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
         """Store an input in the cluster once, for many jobs.
 
@@ -486,6 +524,7 @@ class ServerInterface:
 
     def close(self) -> None:
         """End an embedded node, or close the connections to a cluster. You can call it again."""
+        self._finish_executors(aborts=True)
         _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
         atexit.unregister(self._at_exit)
@@ -498,9 +537,16 @@ class ServerInterface:
             if isinstance(error, KeyboardInterrupt):
                 _on_interrupt(self._session, error, self._started)
             elif error is None:
+                self._finish_executors(aborts=False)
                 _warn_of_unfinished(self._session, self._started)
         finally:
             self.close()
+
+    def _finish_executors(self, *, aborts: bool) -> None:
+        if self._has_executors:
+            from map_reduce.client.items import dispatch
+
+            dispatch.finish_executors(self._session, aborts=aborts)
 
     def _pipelines(self) -> runner.PipelineRunner:
         from map_reduce.client.pipeline import runner

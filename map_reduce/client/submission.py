@@ -312,12 +312,8 @@ class _Submission:
             packages=self._packages,
             converters=converters,
         )
-        self._secrets = _find_held_secrets(self.pickled, session.is_private)
-        self._imports = b""
-        if session.is_private:
-            self._imports = slow_imports(without_buffers(self.pickled))
-        elif not session.is_embedded:
-            self._imports = digest_of_imports()
+        self._secrets = find_held_secrets(self.pickled, session.is_private)
+        self._imports = describe_imports(session, self.pickled)
         self._certificate = self._create_certificate(session.last_members or session.members())
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
@@ -523,7 +519,14 @@ class _Submission:
         return Functions(b"", ref, digest, self._imports, self._secrets)
 
 
-def _find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
+def describe_imports(session: Session, pickled: bytes) -> bytes:
+    """Return ``Functions.imports`` for pickled functions."""
+    if session.is_private:
+        return slow_imports(without_buffers(pickled))
+    return b"" if session.is_embedded else digest_of_imports()
+
+
+def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
     """Return the secrets in pickled functions that workers do not get with their environment."""
     secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
     if not secrets:

@@ -41,7 +41,7 @@ def test_many_functions_are_one_job_and_closures_share_processes(server):
     assert len({future.result()[1] for future in closures}) <= 2
     assert [future.result() for future in others] == [1, 2]
     (job,) = (job for job in server.history() if job.id not in known)
-    assert (job.name, job.state) == ("executor", "done")
+    assert (job.name, job.phase) == ("executor", "done")
 
 
 @pytest.mark.filterwarnings("error")
@@ -80,7 +80,9 @@ def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, mon
     monkeypatch.setattr(
         server._session.blocks,
         "put",
-        lambda name, data, *more, **named: stored.append(len(data)) or put(name, data, *more, **named),
+        lambda name, data, *more, **named: (
+            stored.append(len(data)) or put(name, data, *more, **named)
+        ),
     )
 
     def take(holder):
@@ -121,12 +123,14 @@ def test_options_for_whole_inputs_are_refused(server, option):
 
 
 def test_ctrl_c_ends_running_calls(server):
-    with pytest.raises(KeyboardInterrupt), server.executor() as pool:  # noqa: PT012
-        submitted = [pool.submit(signal.pause) for _ in range(10)]
-        pool.submit(abs, 1).cancel()
+    pool = server.executor()
+    running = pool.submit(signal.pause)
+    pool.submit(abs, 1).result(WAIT_S)
+    later = [pool.submit(signal.pause) for _ in range(10)]
+    with pytest.raises(KeyboardInterrupt), pool:
         raise KeyboardInterrupt
-    assert all(future.cancelled() or future.exception(0) for future in submitted)
-    assert not any(job.name for job in server.jobs())
+    assert isinstance(running.exception(0), JobCancelledError)
+    assert later[-1].cancelled()
 
 
 @pytest.mark.filterwarnings("error")

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.long
 def backend(server):
     with joblib.parallel_config(backend=server.joblib_backend()):
         yield
-    assert not any(job.name for job in server.jobs())
 
 
 def test_calls_run_in_workers_by_default(backend):

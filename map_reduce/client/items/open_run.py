@@ -20,17 +20,20 @@ from typing import Any, NamedTuple
 from msgspec.structs import astuple
 
 from map_reduce.client.inputs.items.chunking import pickle_chunks
+from map_reduce.client.items.split_needs import ItemNeeds, NeededBlocks
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.ready_parts import take_ready
 from map_reduce.errors import JobTimeoutError
 from map_reduce.messages import (
     ENDED,
+    BadRecord,
     FeedJob,
     InlineItems,
     JobStatus,
     OutputPart,
     Split,
+    SplitNeeds,
     StreamPosition,
     names,
 )
@@ -50,19 +53,24 @@ _NO_BAR = ProgressBar("", shown=False)
 
 
 class ItemResults(NamedTuple):
-    """What the items number first … end - 1 have given, and how long they have taken."""
+    """What the items number first … end - 1 have given, and how long they have taken.
+
+    ``left_out``: the job's first bad records, if items with needs of their own lack results.
+    """
 
     first: int
     end: int
     values: list[Any]
     size_bytes: int
     wall_s: float
+    left_out: Sequence[BadRecord] = ()
 
 
 class _SentBatch(NamedTuple):
     """A batch, and the ranges of its items whose results have arrived."""
 
     chunk: InlineItems
+    needs: ItemNeeds | None
     answered: list[range]
 
     @property
@@ -91,34 +99,37 @@ class _OpenJob:
         self.handle = handle
         self.position = StreamPosition(epoch=1)
         self.batches: dict[int, _SentBatch] = {}  # by the numbers of their splits
-        self.undelivered: list[Split] = []  # the last splits, until the master has them
+        # The last splits, until the master has them
+        self.undelivered: list[tuple[Split, SplitNeeds | None]] = []
         self.splits = 0  # under this master
         self.size_bytes = 0
         self._block_numbers = itertools.count()
+        self._needed = NeededBlocks(handle._session, handle.id)
 
     @property
     def is_reachable(self) -> bool:
         return self.handle._session.is_open
 
-    @property
-    def is_full(self) -> bool:
-        return self.splits >= SPLITS_PER_JOB or self.size_bytes >= BYTES_PER_JOB
+    def is_full(self, needs: ItemNeeds | None) -> bool:
+        """The needs of the next batch do not count, since a new job would have them too."""
+        size_bytes = self.size_bytes + self._needed.size_bytes - (needs.size_bytes if needs else 0)
+        return self.splits >= SPLITS_PER_JOB or size_bytes >= BYTES_PER_JOB
 
-    def add(self, chunk: InlineItems) -> None:
+    def add(self, chunk: InlineItems, needs: ItemNeeds | None) -> None:
         split: Split = chunk
         if len(chunk.data) > INLINE_BYTES_MAX:
             name = names.input_block(self.handle.id, next(self._block_numbers))
             split = chunk.in_block(self.handle._session.blocks.put(name, chunk.data))
-        self.batches[self.splits] = _SentBatch(chunk, [])
-        self.undelivered.append(split)
+        self.undelivered.append((split, None if needs is None else self._needed.store(needs)))
+        self.batches[self.splits] = _SentBatch(chunk, needs, [])
         self.splits += 1
         self.size_bytes += len(chunk.data)
 
     def deliver(self, *, is_last: bool = False) -> bool:
         """Send the splits that the master may not have. Returns whether it has all."""
-        first, splits = self.splits - len(self.undelivered), tuple(self.undelivered)
-        position = self.position
-        message = FeedJob(self.handle.id, position.epoch, first, splits, is_last, position.parts)
+        splits, needs = zip(*self.undelivered, strict=True) if self.undelivered else ((), ())
+        first, epoch, received = self.splits - len(splits), self.position.epoch, self.position.parts
+        message = FeedJob(self.handle.id, epoch, first, splits, is_last, received, needs)
         if (splits or is_last) and not self.handle._monitor.feed(message):
             return False
         self.undelivered.clear()
@@ -131,8 +142,8 @@ class _OpenJob:
         is_new_master = status.epoch > self.position.epoch
         self.position, parts = take_ready(status, self.position)
         if is_new_master:
-            for chunk in self.take_back():
-                self.add(chunk)
+            for chunk, needs in self.take_back():
+                self.add(chunk, needs)
         return parts
 
     def _lacks(self, part: OutputPart) -> bool:
@@ -140,9 +151,11 @@ class _OpenJob:
         batch = self.batches.get(part.span.split)
         return batch is not None and not any(part.span.first in done for done in batch.answered)
 
-    def take_back(self) -> list[InlineItems]:
+    def take_back(self) -> list[tuple[InlineItems, ItemNeeds | None]]:
         """Forget all splits, and return their items that have no results."""
-        chunks = [chunk for batch in self.batches.values() for chunk in batch.unanswered()]
+        chunks = [
+            (chunk, sent.needs) for sent in self.batches.values() for chunk in sent.unanswered()
+        ]
         self.batches, self.undelivered, self.splits = {}, [], 0
         return chunks
 
@@ -156,8 +169,11 @@ class _OpenJob:
         if batch.is_answered:
             del self.batches[split]
         self.size_bytes += part.size_bytes
-        start = batch.chunk.first_index
-        return ItemResults(start + done.start, start + done.stop, values, part.size_bytes, wall_s)
+        first, end = (batch.chunk.first_index + place for place in (done.start, done.stop))
+        results = ItemResults(first, end, values, part.size_bytes, wall_s)
+        if batch.needs is None or len(values) == len(done):
+            return results
+        return results._replace(left_out=self.handle._monitor.status(tally=True).tally.skipped)
 
 
 class OpenRun:
@@ -181,12 +197,12 @@ class OpenRun:
         with self._lock:
             return sum(len(job.batches) for job in self._jobs)
 
-    def add(self, items: Sequence[Any]) -> int:
+    def add(self, items: Sequence[Any], needs: ItemNeeds | None = None) -> int:
         """Send a batch of items, and return their size in bytes. Raises as ``startup``."""
         chunks = [*pickle_chunks(items, self.items_added, False)]
         with self._lock:
-            self._send(chunks)
-            self.items_added += len(items)
+            self.items_added += len(items)  # also if only some of them can be sent
+            self._send([(chunk, needs) for chunk in chunks])
         return sum(len(chunk.data) for chunk in chunks)
 
     def receive(self, timeout_s: float | None) -> list[ItemResults]:
@@ -217,12 +233,12 @@ class OpenRun:
             while self._jobs:
                 self._jobs.pop().handle.release()
 
-    def _send(self, chunks: Sequence[InlineItems]) -> None:
+    def _send(self, chunks: Sequence[tuple[InlineItems, ItemNeeds | None]]) -> None:
         """Call with the lock held."""
-        if not self._jobs or self._jobs[-1].is_full:
+        if not self._jobs or self._jobs[-1].is_full(chunks[0][1]):
             self._jobs.append(_OpenJob(self._start()))
-        for chunk in chunks:
-            self._jobs[-1].add(chunk)
+        for chunk, needs in chunks:
+            self._jobs[-1].add(chunk, needs)
         self._jobs[-1].deliver()
 
     def _await_news(self, job: _OpenJob, timeout_s: float | None) -> JobStatus | None:

@@ -33,6 +33,7 @@ def find_definition(token: Hashable) -> Any:
 
 
 def run_call(definitions: Mapping[Hashable, Any], item: tuple[int, PackedCall]) -> CallOutcome:
+    """Make one call. Whatever goes wrong is part of the outcome."""
     number, (data, buffers) = item
     try:
         function, arguments, keywords = _CallUnpickler(data, buffers, definitions).load()

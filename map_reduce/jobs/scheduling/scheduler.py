@@ -582,7 +582,8 @@ class JobScheduler:
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         skipping = self.retry_policy.skipping(task, node)
-        self._effects.append(Start(node.member, id_, work, careful, skipping))
+        needs = None if self.stream is None else self.stream.needs.get(index)
+        self._effects.append(Start(node.member, id_, work, careful, skipping, needs))
 
     def _on_given_back(self, event: GivenBack) -> None:
         attempt = self._running.find(event.attempt, event.node)

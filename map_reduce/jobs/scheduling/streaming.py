@@ -19,7 +19,7 @@ from map_reduce.jobs.scheduling.stored import parts_from
 from map_reduce.jobs.scheduling.task_divider import TaskDivider
 from map_reduce.jobs.scheduling.task_queue import TaskQueue
 from map_reduce.jobs.scheduling.tasks import MapTask
-from map_reduce.messages import Failed, Failure, FeedJob, OutputPart
+from map_reduce.messages import Failed, Failure, FeedJob, OutputPart, SplitNeeds
 
 OPEN_IDLE_S_MAX = 3600.0
 """An open job ends after so long without work: its client is probably gone."""
@@ -35,6 +35,7 @@ class PartStream:
         ready: in the order in which they became ready.
         is_read: whether a client has got any of them.
         takes_input: whether the client can still add splits.
+        needs: of those splits that have their own functions, by their numbers.
         failure: ends the job as soon as all records before the failed one are mapped.
     """
 
@@ -42,6 +43,7 @@ class PartStream:
         self.ready: list[OutputPart] = []
         self.is_read = False
         self.takes_input = ledger.stage.is_open
+        self.needs: dict[int, SplitNeeds | None] = {}
         self.failure: Failure | None = None
         self._ledger = ledger
         self._divider = divider
@@ -84,6 +86,7 @@ class PartStream:
             return []
         self.takes_input, self._worked_s = not event.is_last, now_s
         self._received = max(self._received, event.received)
+        self.needs.update(enumerate(event.needs, event.first))
         return self._ledger.add_splits(event.splits[known - event.first :])
 
     def is_idle(self, now_s: float) -> bool:
