@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from waiting import eventually
+from waiting import await_known_nodes, eventually
 
 from map_reduce import counter, reducers
 from map_reduce.client.pipeline.handle import PipelineHandle
@@ -240,6 +240,7 @@ def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
 
 
 def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, tmp_path):
+    await_known_nodes(cluster)  # a node that the master does not know keeps its data a stage longer
     needed, obsolete = Gate(tmp_path, "needed"), Gate(tmp_path, "obsolete")
     handle = (
         server.read(NUMBERS)
