@@ -267,8 +267,9 @@ def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch
         wait_until((tmp_path / "waits-2").exists)
         assert "starts again" not in caplog.text
         cluster.replace_workers()
-        finish(handle, tmp_path)
-        assert "starts again" in caplog.text
+        runs = finish(handle, tmp_path)
+        assert ("starts again" in caplog.text) == (runs > 1)
+        assert runs > 1 or kind == "ray"  # its head stays, and can have a copy of every part
         gc.enable()  # the errors of the engine can refer to its data in cycles
         wait_until(lambda: gc.collect() >= 0 and not cluster.count_kept())
 
