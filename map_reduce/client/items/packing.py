@@ -12,6 +12,7 @@ global that now has another value. Arrays are recognised by their bytes, so a ch
 from __future__ import annotations
 
 import io
+import sys
 import threading
 import types
 import weakref
@@ -22,6 +23,7 @@ from map_reduce.client.items.split_needs import CodeBytes, ItemNeeds, SharedByte
 from map_reduce.errors import InputTypeError
 from map_reduce.execution.pipeline.submitted_calls import PackedCall, find_definition
 from map_reduce.pickling.arrays import ArrayPickler
+from map_reduce.pickling.ownership import MAIN_NAMES
 from map_reduce.pickling.pickler import DeferredCall
 from map_reduce.util.bytecode import global_names
 
@@ -105,7 +107,8 @@ class _CallBundle:
         self.code = code
         self._globals = [
             (function.__globals__, name, function.__globals__.get(name))
-            for function in definitions.values()
+            for value in definitions.values()
+            for function in (value, getattr(value, "__wrapped__", None))
             if isinstance(function, types.FunctionType)
             for name in global_names(function.__code__)
         ]
@@ -123,6 +126,13 @@ class _CallPickler(ArrayPickler):
         super().__init__(file)
         self.definitions: dict[Hashable, Any] = {}
 
+    def reducer_override(self, value: Any) -> Any:
+        if value is find_definition:
+            return NotImplemented
+        if callable(value) and _is_defined_by_script(value):
+            return self._refer(value)
+        return super().reducer_override(value)
+
     def _refer(self, value: Any) -> Any:
         self.definitions[id(value)] = value
         return find_definition, (id(value),)
@@ -138,8 +148,6 @@ class _CallPickler(ArrayPickler):
 
     def function_by_value(self, function: types.FunctionType) -> Any:
         """Of a lambda or an inner function, only the code with its globals is a definition."""
-        if self._locate(function) is not None:
-            return self._refer(function)
         code, namespace = function.__code__, function.__globals__
         token = id(code), id(namespace)
         cells = tuple(types.CellType() for _ in code.co_freevars)
@@ -155,6 +163,13 @@ class _CallPickler(ArrayPickler):
         annotations: Mapping[str, Any],
     ) -> dict[str, Any]:
         return {}
+
+
+def _is_defined_by_script(value: Any) -> bool:
+    """Whether a ``def`` or ``class`` at the top of the script has made it, with any decorators."""
+    if getattr(value, "__module__", None) not in MAIN_NAMES:
+        return False
+    return vars(sys.modules["__main__"]).get(getattr(value, "__qualname__", "")) is value
 
 
 def _dump(value: Any) -> tuple[bytes, _CallPickler]:
