@@ -12,6 +12,7 @@ import pytest
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.items import open_run
+from map_reduce.client.items.packing import CallPacker
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
@@ -74,6 +75,21 @@ def test_after_its_job_has_failed_it_begins_another(server, gate):
         assert pool.submit(abs, -2).result(WAIT_S) == 2
 
 
+def test_a_function_that_workers_cannot_load_fails_alone(server, gate):
+    class Unloadable:
+        def __reduce__(self):
+            return int, ("x",)
+
+    namespace = {"__name__": "__main__", "value": Unloadable()}
+    exec("def use(): return value", namespace)
+    with server.executor() as pool:
+        before, bad = pool.submit(gate.waiter()), pool.submit(namespace["use"])
+        after = [pool.submit(gate.waiter()) for _ in range(5)]
+        gate.open()
+    assert isinstance(bad.exception(), FunctionError)
+    assert all(future.result() for future in (before, *after))
+
+
 def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, monkeypatch):
     numpy = pytest.importorskip("numpy")
     stored, put = [], server._session.blocks.put
@@ -105,6 +121,13 @@ def test_a_further_job_gets_the_functions_and_arrays_again(server, monkeypatch):
     with server.executor() as pool:
         submitted = [pool.submit(lambda data, n=n: data.sum() + n, array) for n in range(5)]
     assert [future.result() for future in submitted] == [len(array) + n for n in range(5)]
+
+
+def test_the_bundle_names_the_packages_of_a_call_so_that_nodes_can_import_them_ahead():
+    numpy = pytest.importorskip("numpy")
+    bundled = []
+    CallPacker(bundled.append).pack((repr, (numpy.random.SeedSequence(1),), {}))
+    assert [[*definitions] for definitions in bundled] == [["numpy"]]
 
 
 def test_errors_name_what_cannot_be_sent(server):

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from map_reduce import ServerInterface
+from map_reduce.errors import InputTypeError
 from map_reduce.session.local_cluster import LocalCluster
 
 joblib = pytest.importorskip("joblib")
@@ -37,6 +38,11 @@ def test_an_error_ends_the_other_calls_and_the_parallel_can_go_on(backend):
         with pytest.raises(ValueError, match="invalid literal"):
             parallel([delayed(signal.pause)(), delayed(int)("x")])
         assert parallel([delayed(int)("1")]) == [1]
+
+
+def test_an_argument_that_cannot_be_sent_is_an_error_also_late_in_the_input(backend):
+    with pytest.raises(InputTypeError, match="generator"):
+        Parallel()(delayed(repr)(value) for value in [*range(20), (n for n in [1])])
 
 
 def test_two_parallels_at_a_time(backend):

@@ -6,14 +6,16 @@ A future is *running* from the moment its batch is sent. Few batches are in flig
 calls can still be cancelled. A batch takes only calls that already wait, so none waits for company.
 
 The job leaves out a call that ends its worker or takes too long. Such a call has no outcome, and
-its future gets the reason from the job's bad records. If the job as a whole fails, the running
-futures get its error, and the next batch begins a new run.
+its future gets the reason from the job's bad records. If workers cannot load a function, the job
+fails after all earlier calls have ended. The calls of that function get the error, and a new run
+gets the others. Any other failure goes to all running futures, and the next batch begins a new run.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 import sys
 import threading
@@ -22,6 +24,8 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import Future
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
@@ -32,6 +36,7 @@ from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import (
+    FunctionError,
     JobCancelledError,
     MapReduceError,
     TaskTimeoutError,
@@ -47,8 +52,10 @@ from map_reduce.shipping.items import unpickle
 log = logging.getLogger(__name__)
 
 BATCHES_PER_SLOT = 2
+"""One runs, and one waits for the slot."""
 
 BATCH_S = 0.01
+"""About how long a batch of quick calls takes."""
 
 PACERS_MAX = 256
 
@@ -60,7 +67,7 @@ class WorkerTraceback(Exception):
     """The cause of a future's exception: its traceback in the worker, as text."""
 
 
-class _WaitingCall(NamedTuple):
+class _QueuedCall(NamedTuple):
     number: int  # in the order of submission
     future: Future[Any]
     packed: PackedCall
@@ -68,7 +75,7 @@ class _WaitingCall(NamedTuple):
 
 
 class _RunningCall(NamedTuple):
-    future: Future[Any]
+    call: _QueuedCall
     batch: int  # the number of its first item in the run
     pacer: BatchPacer
 
@@ -93,16 +100,17 @@ class CallDispatcher:
         self._calls_max = calls_max
         self._bar = ProgressBar(name, runner.show_progress)
         self._threads: list[threading.Thread] = []
-        self._start_s = self._used_s = 0.0
+        self._start_s = 0.0
         self._slots = 1
-        self._pacers: dict[Hashable, BatchPacer] = {}  # only the sender changes these four
 
-        self._run_lock = threading.Lock()  # held while a batch is sent; taken before the next one
+        self._run_lock = threading.Lock()  # held until a batch that is sent counts as running
         self._run: OpenRun | None = None
+        self._used_s = 0.0
 
-        lock = threading.Lock()  # for the rest
+        lock = threading.Lock()  # for the rest; never held while ``_run_lock`` is taken
         self._can_send, self._can_receive = threading.Condition(lock), threading.Condition(lock)
-        self._lanes: dict[Hashable, deque[_WaitingCall]] = {}
+        self._lanes: dict[Hashable, deque[_QueuedCall]] = {}
+        self._pacers: dict[Hashable, BatchPacer] = {}  # of the lanes
         self._running: dict[int, _RunningCall] = {}  # by the numbers of their items
         self._batches: Counter[int] = Counter()  # how many running calls each one has
         self._added = self._ended = 0
@@ -118,7 +126,7 @@ class CallDispatcher:
         with self._can_send:
             self.check_open()
             lane = self._lanes.setdefault((needs.code.name, kind), deque())
-            lane.append(_WaitingCall(self._added, future, call, needs))
+            lane.append(_QueuedCall(self._added, future, call, needs))
             self._added += 1
             if self._has_room():
                 self._can_send.notify()
@@ -131,7 +139,7 @@ class CallDispatcher:
 
     def close(self, *, cancels: bool = False) -> None:
         """Take no more calls. ``cancels``: also drop those that are not running."""
-        dropped: list[_WaitingCall] = []
+        dropped: list[_QueuedCall] = []
         with self._can_send:
             self.is_open = False
             while cancels and self._lanes:
@@ -152,9 +160,10 @@ class CallDispatcher:
         try:
             with self._bar as bar:
                 for thread in self._threads:
-                    while thread.join(TURN_S) or thread.is_alive():  # type: ignore[func-returns-value]
+                    while thread.is_alive():
                         elapsed_s = time.monotonic() - self._start_s
                         bar.show(JobProgress.of_items(self._ended, self._added, elapsed_s))
+                        thread.join(TURN_S)
         except KeyboardInterrupt:
             self.abort()
             raise
@@ -173,14 +182,11 @@ class CallDispatcher:
                     self._can_receive.notify()
                     return
                 calls, pacer = self._take_batch()
-            try:
-                if calls:
-                    self._send(calls, pacer)
-            except Exception as error:  # noqa: BLE001  no future may be left without an end
-                self._fail((call.future for call in calls), error)
+            if calls:
+                self._send(calls, pacer)
             del calls  # they can be large
 
-    def _take_batch(self) -> tuple[list[_WaitingCall], BatchPacer]:
+    def _take_batch(self) -> tuple[list[_QueuedCall], BatchPacer]:
         """Take the oldest call, and some that follow in its lane. Call with the lock held."""
         key, lane = min(self._lanes.items(), key=lambda pair: pair[1][0].number)
         if len(self._pacers) > PACERS_MAX:
@@ -188,7 +194,7 @@ class CallDispatcher:
         pacer = self._pacers.setdefault(key, BatchPacer())
         share = len(lane) // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
         size = 1 if self._calls_max else max(1, min(pacer.size(BATCH_S), share))
-        calls, needs, size_bytes = list[_WaitingCall](), lane[0].needs, 0
+        calls, needs, size_bytes = list[_QueuedCall](), lane[0].needs, 0
         while lane and lane[0].needs == needs and len(calls) < size:
             call = lane.popleft()
             if not call.future.set_running_or_notify_cancel():
@@ -202,7 +208,13 @@ class CallDispatcher:
             del self._lanes[key]
         return calls, pacer
 
-    def _send(self, calls: list[_WaitingCall], pacer: BatchPacer) -> None:
+    def _send(self, calls: list[_QueuedCall], pacer: BatchPacer) -> None:
+        try:
+            self._add_to_run(calls, pacer)
+        except Exception as error:  # noqa: BLE001  no future may be left without an end
+            self._fail(calls, error)
+
+    def _add_to_run(self, calls: list[_QueuedCall], pacer: BatchPacer) -> None:
         self.session.check_usable()
         self._slots = max(1, self.session.capacity()[0])
         with self._run_lock:
@@ -214,7 +226,7 @@ class CallDispatcher:
             self._used_s = time.monotonic()
             with self._can_receive:
                 for number, call in enumerate(calls, first):
-                    self._running[number] = _RunningCall(call.future, first, pacer)
+                    self._running[number] = _RunningCall(call, first, pacer)
                 self._batches[first] = len(calls)
                 self._can_receive.notify()
 
@@ -231,11 +243,20 @@ class CallDispatcher:
                 for results in run.receive(TURN_S):
                     self._complete(results)
             except Exception as error:  # noqa: BLE001  no future may be left without an end
-                with self._run_lock:
-                    self._close_run()
-                    calls = self._take_running([*self._running])
-                self._fail((call.future for call in calls.values()), error)
+                self._give_up_run(error)
         self._close_run()
+
+    def _give_up_run(self, error: Exception) -> None:
+        with self._run_lock:
+            self._close_run()
+            running = [*self._take_running([*self._running]).values()]
+        for (_, pacer), batch in groupby(running, attrgetter("batch", "pacer")):
+            calls = [one.call for one in batch]
+            is_other_code = calls[0].needs.code is not running[0].call.needs.code
+            if isinstance(error, FunctionError) and is_other_code:
+                self._send(calls, pacer)
+            else:
+                self._fail(calls, error)
 
     def _complete(self, results: ItemResults) -> None:
         with self._run_lock:  # the sender may not have noted these calls yet
@@ -243,10 +264,10 @@ class CallDispatcher:
             self._running[results.first].pacer.note_results(results)
             calls = self._take_running(range(results.first, results.end))
         for number, data, traceback in results.values:
-            _set_outcome(calls.pop(number).future, data, traceback)
+            _set_outcome(calls.pop(number).call.future, data, traceback)
             self._ended += 1
-        for number, call in calls.items():
-            self._fail([call.future], _describe_left_out(number, results.left_out))
+        for number, running in calls.items():
+            self._fail([running.call], _describe_left_out(number, results.left_out))
 
     def _take_running(self, numbers: Iterable[int]) -> dict[int, _RunningCall]:
         with self._can_send:
@@ -255,9 +276,9 @@ class CallDispatcher:
             self._can_send.notify()
         return calls
 
-    def _fail(self, futures: Iterable[Future[Any]], error: BaseException) -> None:
-        for future in futures:
-            future.set_exception(error)
+    def _fail(self, calls: Iterable[_QueuedCall], error: BaseException) -> None:
+        for call in calls:
+            call.future.set_exception(error)
             self._ended += 1
 
     def _close_run(self) -> None:
@@ -305,6 +326,7 @@ def _finish_at_exit() -> None:
 
 
 _DISPATCHERS: weakref.WeakSet[CallDispatcher] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_DISPATCHERS.clear)
 
 # As the standard pools do: a handler of atexit would come too late to start threads.
 with contextlib.suppress(RuntimeError):  # the interpreter is exiting already

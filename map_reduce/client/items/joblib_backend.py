@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -26,6 +25,7 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def __init__(self, runner: PipelineRunner, options: Options, **keywords: Any) -> None:
         super().__init__(**keywords)
+        runner.show_progress = False  # only joblib knows how many calls will come
         self._runner = runner
         self._options = options
 
@@ -40,31 +40,32 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
         """Hand over to a backend for this ``Parallel`` alone, since several can run at a time."""
-        own = _BackendOfParallel(self._runner, self._options, nesting_level=self.nesting_level)
+        own = _BackendOfParallel(
+            runner=self._runner, options=self._options, nesting_level=self.nesting_level
+        )
         raise FallbackToBackend(own)
 
 
 class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc]
-    def __init__(self, runner: PipelineRunner, options: Options, nesting_level: int | None) -> None:
-        super().__init__(runner=runner, options=options, nesting_level=nesting_level)
-        self._executor: ClusterExecutor | None = None
-        self._calls_max: int | None = None
+    """The backend of one ``Parallel``. joblib configures it before each use."""
+
+    def _new_executor(self) -> ClusterExecutor:
+        """It starts nothing before its first call."""
+        return ClusterExecutor(self._runner, self._options, "joblib", self._calls_max)
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
         self.parallel = parallel
         effective = self.effective_n_jobs(n_jobs)
         self._calls_max = None if n_jobs == -1 else effective
+        self._executor = self._new_executor()
         return effective
 
-    def start_call(self) -> None:
-        if self._executor is None:
-            self._executor = ClusterExecutor(self._runner, self._options, "joblib", self._calls_max)
-
     def submit(self, func: Callable[[], Any], callback: Any = None) -> Future[Any]:
-        executor, future = self._executor, Future[Any]()
-        # If another thread has just aborted, joblib wants no more results.
-        with contextlib.suppress(RuntimeError):
-            future = future if executor is None else executor.submit(func)
+        try:
+            future = self._executor.submit(func)
+        except Exception as error:  # noqa: BLE001  joblib submits in callbacks, which would lose it
+            future = Future()
+            future.set_exception(error)
         if callback is not None:
             future.add_done_callback(callback)
         return future
@@ -73,12 +74,11 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        if self._executor is not None:
-            self._executor._dispatcher.abort()
+        self._executor._dispatcher.abort()
         self.terminate()
+        if ensure_ready:
+            self._executor = self._new_executor()
 
     def terminate(self) -> None:
-        executor, self._executor = self._executor, None
-        if executor is not None:
-            executor.shutdown()
+        self._executor.shutdown()
         self.reset_batch_stats()

@@ -25,6 +25,7 @@ from map_reduce.execution.pipeline.submitted_calls import PackedCall, find_defin
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.ownership import MAIN_NAMES
 from map_reduce.pickling.pickler import DeferredCall
+from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.util.bytecode import global_names
 
 SHARED_BYTES_MIN = 1 << 20
@@ -40,7 +41,8 @@ BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
 """Bounds for a program that makes ever new functions or classes."""
 
 Definitions = Mapping[Hashable, Any]
-"""Functions, classes and modules, by tokens that are made of their ``id``."""
+"""Functions, classes and modules, by tokens that are made of their ``id``. Under the name of an
+installed package are some of its modules."""
 
 
 class CallPacker:
@@ -131,7 +133,15 @@ class _CallPickler(ArrayPickler):
             return NotImplemented
         if callable(value) and _is_defined_by_script(value):
             return self._refer(value)
-        return super().reducer_override(value)
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented and isinstance(value, type | types.FunctionType):
+            self._note_package(value.__module__ or "")
+        return reduced
+
+    def _note_package(self, module: str) -> None:
+        """Let the bundle import what is pickled by name. Nodes can then import it ahead."""
+        for package in select_packages(sys.modules.keys() & {module}, is_sent=lambda _: False):
+            self.definitions.setdefault(package, {})[module] = sys.modules[module]
 
     def _refer(self, value: Any) -> Any:
         self.definitions[id(value)] = value
