@@ -39,7 +39,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 FOR_USERS = (
     *("README", "docs/input", "docs/output", "docs/functions", "docs/tasks", "docs/errors"),
     *("docs/reducers", "docs/datasets", "docs/limits", "docs/mrjob", "docs/engines"),
-    *("docs/pipelines", "docs/tables", "docs/cache", "docs/calls"),
+    *("docs/pipelines", "docs/tables", "docs/cache", "docs/calls", "docs/items"),
 )
 """Their examples run, page by page, each page as one script. Those of ``docs/testing`` are tests
 themselves: see ``tests/testing/test_testing_kit.py``."""
