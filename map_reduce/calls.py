@@ -85,15 +85,17 @@ class CallPolicy(msgspec.Struct, frozen=True):
     Attributes:
         concurrency: the most calls in flight; 0: one at a time in each worker.
         rate_per_s: the most calls that begin in a second; 0: no limit.
+        version: stands for the function's code in the cache.
     """
 
     concurrency: int = 0
     rate_per_s: float = 0.0
     retry: Retry | None = None
+    version: str | None = None
 
 
 def choose_policy(
-    function: object, concurrency: object, rate: object, retry: object
+    function: object, concurrency: object, rate: object, retry: object, version: object = None
 ) -> CallPolicy | None:
     """Return the policy for a user's arguments; None if the function is simply called.
 
@@ -102,9 +104,14 @@ def choose_policy(
     """
     if concurrency is None and is_async(function):
         concurrency = ASYNC_CONCURRENCY
-    if concurrency is None and rate is None and retry is None:
+    if concurrency is None and rate is None and retry is None and version is None:
         return None
-    return CallPolicy(_check_concurrency(concurrency), parse_rate(rate), _check_retry(retry))
+    return CallPolicy(
+        _check_concurrency(concurrency),
+        parse_rate(rate),
+        _check_retry(retry),
+        _check_version(version),
+    )
 
 
 def is_async(function: object) -> bool:
@@ -143,6 +150,14 @@ def _check_concurrency(concurrency: object) -> int:
             f"and at most {CONCURRENCY_MAX:,}"
         )
     return concurrency
+
+
+def _check_version(version: object) -> str | None:
+    if type(version) not in (str, int, type(None)) or version == "":
+        raise ConfigError(
+            f'version is {shown(version)}; give a text or a whole number, such as "2"'
+        )
+    return None if version is None else str(version)
 
 
 def _check_retry(retry: object) -> Retry | None:

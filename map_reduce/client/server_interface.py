@@ -294,6 +294,7 @@ class ServerInterface:
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Iterator[Result]:
         """Call the function for each item on all workers, as the built-in ``map`` would.
 
@@ -305,11 +306,11 @@ class ServerInterface:
             iterables: the function gets an item of each, until the shortest one ends.
             ordered: if false, results come as soon as they are ready.
             options: as for :meth:`read`, but calls have no time limit unless you set one.
-            concurrency, rate, retry: as for :meth:`Pipeline.map`.
+            concurrency, rate, retry, version: as for :meth:`Pipeline.map`.
         """
         from map_reduce.client.items import mapping
 
-        limits = {"concurrency": concurrency, "rate": rate, "retry": retry}
+        limits = {"concurrency": concurrency, "rate": rate, "retry": retry, "version": version}
         pipelines = self._pipelines()
         results = mapping.map_items(pipelines, function, iterables, ordered, options, limits)
         return pipelines.while_open(results)

@@ -73,15 +73,15 @@ def check_function(method: str, function: Any, *, can_be_async: bool = False) ->
 
 
 def choose_step_policy(
-    method: str, function: Any, concurrency: object, rate: object, retry: object
+    method: str, function: Any, concurrency: object, rate: object, retry: object, version: object
 ) -> CallPolicy | None:
     """Return how the function of a step is called. Raises FunctionError or ConfigError."""
     check_function(method, function, can_be_async=True)
-    policy = choose_policy(function, concurrency, rate, retry)
+    policy = choose_policy(function, concurrency, rate, retry, version)
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
             f"{name_call(method, function)}: a ready-made function waits for nothing; leave out "
-            "concurrency, rate and retry"
+            "the arguments for calls, such as concurrency, rate and retry"
         )
     return policy
 

@@ -110,6 +110,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -120,6 +121,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -132,6 +134,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[Any]:
         """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
 
@@ -144,9 +147,10 @@ class Pipeline(Actions[T_co]):
             concurrency: the most calls in flight, in the whole job.
             rate: the most calls in a time, in the whole job, such as "600/min".
             retry: when to call again for an item: a :class:`Retry`, or its ``attempts``.
+            version: with the cache, it stands for the function's code, so edits cost no call.
         """
         name = name_call("map", function)
-        policy = choose_step_policy("map", function, concurrency, rate, retry)
+        policy = choose_step_policy("map", function, concurrency, rate, retry, version)
         if isinstance(function, maps.Fields):
             return self._apply(name, plan.ApplyReadyMade(function))
         if maps.is_ready_made(function):
@@ -165,6 +169,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[T_co]:
         """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`.
 
@@ -172,7 +177,7 @@ class Pipeline(Actions[T_co]):
         ['1', '3']
         """
         name = name_call("filter", function)
-        if policy := choose_step_policy("filter", function, concurrency, rate, retry):
+        if policy := choose_step_policy("filter", function, concurrency, rate, retry, version):
             return self._apply(name, plan.CallItems(function, policy, "filter"))
         return self._apply(name, plan.FilterItems(function))
 
@@ -184,6 +189,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[Any]: ...
 
     @overload
@@ -194,6 +200,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -208,6 +215,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
@@ -220,7 +228,7 @@ class Pipeline(Actions[T_co]):
         ['a', 'b', 'c']
         """
         name = name_call("flat_map", function)
-        if policy := choose_step_policy("flat_map", function, concurrency, rate, retry):
+        if policy := choose_step_policy("flat_map", function, concurrency, rate, retry, version):
             return self._apply(name, plan.CallItems(function, policy, "flat_map"))
         if maps.is_ready_made(function):
             return self._apply(name, plan.ApplyReadyMade(function))
@@ -236,6 +244,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[Any]: ...
 
     @overload
@@ -248,6 +257,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -260,6 +270,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[Any]: ...
 
     def map_batches(
@@ -271,6 +282,7 @@ class Pipeline(Actions[T_co]):
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
+        version: str | int | None = None,
     ) -> Pipeline[Any]:
         """Replace each batch of items by the items that ``function(batch)`` returns. If it returns
         a frame of pandas, Polars or Arrow, the rows become the items.
@@ -293,7 +305,7 @@ class Pipeline(Actions[T_co]):
                 :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
         """
         name = name_call("map_batches", function)
-        policy = choose_step_policy("map_batches", function, concurrency, rate, retry)
+        policy = choose_step_policy("map_batches", function, concurrency, rate, retry, version)
         if size is None:
             size = LIST_ITEMS if format is None else FRAME_ROWS
         size = check_count("the size of map_batches", size, 1)
