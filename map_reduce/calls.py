@@ -86,16 +86,23 @@ class CallPolicy(msgspec.Struct, frozen=True):
         concurrency: the most calls in flight; 0: one at a time in each worker.
         rate_per_s: the most calls that begin in a second; 0: no limit.
         version: stands for the function's code in the cache.
+        dedupe: whether equal items are called once.
     """
 
     concurrency: int = 0
     rate_per_s: float = 0.0
     retry: Retry | None = None
     version: str | None = None
+    dedupe: bool = False
 
 
 def choose_policy(
-    function: object, concurrency: object, rate: object, retry: object, version: object = None
+    function: object,
+    concurrency: object,
+    rate: object,
+    retry: object,
+    version: object = None,
+    dedupe: object = False,
 ) -> CallPolicy | None:
     """Return the policy for a user's arguments; None if the function is simply called.
 
@@ -104,13 +111,16 @@ def choose_policy(
     """
     if concurrency is None and is_async(function):
         concurrency = ASYNC_CONCURRENCY
-    if concurrency is None and rate is None and retry is None and version is None:
+    if not isinstance(dedupe, bool):
+        raise ConfigError(f"dedupe is {shown(dedupe)}; it can be True or False")
+    if not dedupe and all(given is None for given in (concurrency, rate, retry, version)):
         return None
     return CallPolicy(
         _check_concurrency(concurrency),
         parse_rate(rate),
         _check_retry(retry),
         _check_version(version),
+        dedupe,
     )
 
 

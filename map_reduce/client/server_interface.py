@@ -295,6 +295,7 @@ class ServerInterface:
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Iterator[Result]:
         """Call the function for each item on all workers, as the built-in ``map`` would.
 
@@ -306,11 +307,17 @@ class ServerInterface:
             iterables: the function gets an item of each, until the shortest one ends.
             ordered: if false, results come as soon as they are ready.
             options: as for :meth:`read`, but calls have no time limit unless you set one.
-            concurrency, rate, retry, version: as for :meth:`Pipeline.map`.
+            concurrency, rate, retry, version, dedupe: as for :meth:`Pipeline.map`.
         """
         from map_reduce.client.items import mapping
 
-        limits = {"concurrency": concurrency, "rate": rate, "retry": retry, "version": version}
+        limits = {
+            "concurrency": concurrency,
+            "rate": rate,
+            "retry": retry,
+            "version": version,
+            "dedupe": dedupe,
+        }
         pipelines = self._pipelines()
         results = mapping.map_items(pipelines, function, iterables, ordered, options, limits)
         return pipelines.while_open(results)

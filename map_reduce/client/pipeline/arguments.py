@@ -73,11 +73,17 @@ def check_function(method: str, function: Any, *, can_be_async: bool = False) ->
 
 
 def choose_step_policy(
-    method: str, function: Any, concurrency: object, rate: object, retry: object, version: object
+    method: str,
+    function: Any,
+    concurrency: object,
+    rate: object,
+    retry: object,
+    version: object,
+    dedupe: object,
 ) -> CallPolicy | None:
     """Return how the function of a step is called. Raises FunctionError or ConfigError."""
     check_function(method, function, can_be_async=True)
-    policy = choose_policy(function, concurrency, rate, retry, version)
+    policy = choose_policy(function, concurrency, rate, retry, version, dedupe)
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
             f"{name_call(method, function)}: a ready-made function waits for nothing; leave out "

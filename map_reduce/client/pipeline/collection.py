@@ -111,6 +111,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -122,6 +123,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -135,6 +137,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[Any]:
         """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
 
@@ -148,9 +151,10 @@ class Pipeline(Actions[T_co]):
             rate: the most calls in a time, in the whole job, such as "600/min".
             retry: when to call again for an item: a :class:`Retry`, or its ``attempts``.
             version: with the cache, it stands for the function's code, so edits cost no call.
+            dedupe: call once for equal items. Each gets its own copy of the result.
         """
         name = name_call("map", function)
-        policy = choose_step_policy("map", function, concurrency, rate, retry, version)
+        policy = choose_step_policy("map", function, concurrency, rate, retry, version, dedupe)
         if isinstance(function, maps.Fields):
             return self._apply(name, plan.ApplyReadyMade(function))
         if maps.is_ready_made(function):
@@ -170,6 +174,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[T_co]:
         """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`.
 
@@ -177,7 +182,9 @@ class Pipeline(Actions[T_co]):
         ['1', '3']
         """
         name = name_call("filter", function)
-        if policy := choose_step_policy("filter", function, concurrency, rate, retry, version):
+        if policy := choose_step_policy(
+            "filter", function, concurrency, rate, retry, version, dedupe
+        ):
             return self._apply(name, plan.CallItems(function, policy, "filter"))
         return self._apply(name, plan.FilterItems(function))
 
@@ -190,6 +197,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[Any]: ...
 
     @overload
@@ -201,6 +209,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -216,6 +225,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
@@ -228,7 +238,9 @@ class Pipeline(Actions[T_co]):
         ['a', 'b', 'c']
         """
         name = name_call("flat_map", function)
-        if policy := choose_step_policy("flat_map", function, concurrency, rate, retry, version):
+        if policy := choose_step_policy(
+            "flat_map", function, concurrency, rate, retry, version, dedupe
+        ):
             return self._apply(name, plan.CallItems(function, policy, "flat_map"))
         if maps.is_ready_made(function):
             return self._apply(name, plan.ApplyReadyMade(function))
@@ -245,6 +257,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[Any]: ...
 
     @overload
@@ -258,6 +271,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -271,6 +285,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[Any]: ...
 
     def map_batches(
@@ -283,6 +298,7 @@ class Pipeline(Actions[T_co]):
         rate: str | None = None,
         retry: Retry | int | None = None,
         version: str | int | None = None,
+        dedupe: bool = False,
     ) -> Pipeline[Any]:
         """Replace each batch of items by the items that ``function(batch)`` returns. If it returns
         a frame of pandas, Polars or Arrow, the rows become the items.
@@ -305,7 +321,9 @@ class Pipeline(Actions[T_co]):
                 :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
         """
         name = name_call("map_batches", function)
-        policy = choose_step_policy("map_batches", function, concurrency, rate, retry, version)
+        policy = choose_step_policy(
+            "map_batches", function, concurrency, rate, retry, version, dedupe
+        )
         if size is None:
             size = LIST_ITEMS if format is None else FRAME_ROWS
         size = check_count("the size of map_batches", size, 1)
