@@ -35,7 +35,7 @@ from map_reduce.job import Options, check_options
 BATCHES_PER_SLOT = 4
 """So many batches can lack results: workers find the next one while the script is busy."""
 
-BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.03, 0.25, 0.05
+BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.03, 0.25, 0.2
 """A batch takes a share of the time that the run has taken so far, within bounds."""
 
 WAITING_BYTES_MAX = 256 << 20
