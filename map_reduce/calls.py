@@ -87,6 +87,8 @@ class CallPolicy(msgspec.Struct, frozen=True):
         rate_per_s: the most calls that begin in a second; 0: no limit.
         version: stands for the function's code in the cache.
         dedupe: whether equal items are called once.
+        calls_max: the most calls that begin in a run; None: no limit.
+        calls_spent: how many of these earlier jobs of the run have used.
     """
 
     concurrency: int = 0
@@ -94,6 +96,8 @@ class CallPolicy(msgspec.Struct, frozen=True):
     retry: Retry | None = None
     version: str | None = None
     dedupe: bool = False
+    calls_max: int | None = None
+    calls_spent: int = 0
 
 
 def choose_policy(
@@ -103,6 +107,7 @@ def choose_policy(
     retry: object,
     version: object = None,
     dedupe: object = False,
+    calls_max: object = None,
 ) -> CallPolicy | None:
     """Return the policy for a user's arguments; None if the function is simply called.
 
@@ -113,7 +118,9 @@ def choose_policy(
         concurrency = ASYNC_CONCURRENCY
     if not isinstance(dedupe, bool):
         raise ConfigError(f"dedupe is {shown(dedupe)}; it can be True or False")
-    if not dedupe and all(given is None for given in (concurrency, rate, retry, version)):
+    if not dedupe and all(
+        given is None for given in (concurrency, rate, retry, version, calls_max)
+    ):
         return None
     return CallPolicy(
         _check_concurrency(concurrency),
@@ -121,6 +128,7 @@ def choose_policy(
         _check_retry(retry),
         _check_version(version),
         dedupe,
+        _check_calls_max(calls_max),
     )
 
 
@@ -160,6 +168,15 @@ def _check_concurrency(concurrency: object) -> int:
             f"and at most {CONCURRENCY_MAX:,}"
         )
     return concurrency
+
+
+def _check_calls_max(calls_max: object) -> int | None:
+    if calls_max is None or (type(calls_max) is int and 0 <= calls_max < 1 << 53):
+        return calls_max
+    raise ConfigError(
+        f"calls_max is {shown(calls_max)}; it is the most calls of a run, a whole number such as "
+        "20_000"
+    )
 
 
 def _check_version(version: object) -> str | None:

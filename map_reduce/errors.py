@@ -22,6 +22,7 @@
     ├── ConfigError                a setting, a flag or an address
     │   └── PortTakenError             another process listens there
     ├── JobError                   the job, but not your code
+    │   ├── CallLimitError             a step needs more calls than its calls_max
     │   ├── JobCancelledError
     │   ├── JobLostError               no node knows the job any more
     │   └── JobTimeoutError            await_results(timeout_s=...) ran out; the job goes on
@@ -148,6 +149,10 @@ class PortTakenError(ConfigError):
 
 class JobError(MapReduceError):
     """A job ended without results, but not because of user code."""
+
+
+class CallLimitError(JobError):
+    """A step needs more calls than ``calls_max`` allows. With the cache, the next run goes on."""
 
 
 class JobCancelledError(JobError):

@@ -145,6 +145,7 @@ class Options(msgspec.Struct, frozen=True):
             another version: "warn", the default; "fail", before anything runs; or "ignore".
         seed: a whole number. Each item and key then gets random numbers of its own, which are the
             same in every run and on any cluster (``docs/functions.md``).
+        calls_max: the most calls of ``map`` in the job, with retries (``docs/calls.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -165,13 +166,14 @@ class Options(msgspec.Struct, frozen=True):
     gpus_per_worker: int = 0
     on_package_mismatch: str = "warn"
     seed: int | None = None
+    calls_max: int | None = None
 
     def __post_init__(self) -> None:
         if self.seed is not None:
             if isinstance(self.seed, bool) or not hasattr(self.seed, "__index__"):
                 raise ConfigError(f"seed is {shown(self.seed)}; it is a whole number, such as 42")
             force_setattr(self, "seed", int(self.seed))
-        choose_policy(None, self.concurrency, self.rate, self.retry)
+        choose_policy(None, self.concurrency, self.rate, self.retry, calls_max=self.calls_max)
         if not isinstance(self.on_bad_record, str | Skip):
             raise ConfigError(
                 f"on_bad_record is {self.on_bad_record!r}; it can be 'fail', Skip(up_to=10) or "
@@ -349,4 +351,6 @@ class Job(msgspec.Struct, frozen=True):
     def call_policy(self) -> CallPolicy | None:
         """How the calls of map are managed; None if it is simply called."""
         options = self.options
-        return choose_policy(self.map, options.concurrency, options.rate, options.retry)
+        return choose_policy(
+            self.map, options.concurrency, options.rate, options.retry, calls_max=options.calls_max
+        )

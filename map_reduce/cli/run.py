@@ -67,8 +67,9 @@ def run_job(options: argparse.Namespace) -> int:
             raise ConfigError("--seed does not reach shell commands; leave it out, or use --map")
         if _limits_calls(options):
             raise ConfigError(
-                "a shell command gets all records of a task, so --concurrency, --rate, --retry and "
-                "--retry-on do not work with it; leave them out, or use --map"
+                "a shell command gets all records of a task, so --concurrency, --rate, "
+                "--calls-max, --retry and --retry-on do not work with it; leave them out, or use "
+                "--map"
             )
         from map_reduce.mrjob.streaming import run_commands  # late: few runs need it
 
@@ -88,6 +89,7 @@ def run_job(options: argparse.Namespace) -> int:
         "concurrency": options.concurrency,
         "rate": options.rate,
         "retry": _retry_from_flags(options),
+        "calls_max": options.calls_max,
     }
     job_options = Options(
         on_bad_record=options.on_bad_record,
@@ -140,8 +142,8 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
         raise ConfigError("--partition-by needs named columns; use --key in place of --map")
     if _limits_calls(options) and not (options.map or options.where):
         raise ConfigError(
-            "--concurrency, --rate, --retry and --retry-on are for the calls of --map or --where; "
-            "leave them out"
+            "--concurrency, --rate, --calls-max, --retry and --retry-on are for the calls of --map "
+            "or --where; leave them out"
         )
     for flag, value in (("--by", options.by), ("--sort-values", options.sort_values)):
         if value is not None and not query.is_plain_job:
@@ -153,7 +155,8 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
 
 
 def _limits_calls(options: argparse.Namespace) -> bool:
-    return (options.concurrency, options.rate, options.retry, options.retry_on) != (None,) * 4
+    limits = options.concurrency, options.rate, options.calls_max, options.retry, options.retry_on
+    return any(limit is not None for limit in limits)
 
 
 def _start_job(

@@ -229,6 +229,7 @@ def _add_shell_commands(add: Any) -> None:
 def _add_calls(add: Any) -> None:
     add("--concurrency", type=int, metavar="N", help="the most calls of map in flight")
     add("--rate", metavar="N/TIME", help="the most calls of map in a time, such as 600/min")
+    add("--calls-max", type=int, metavar="N", help="the most calls of map in all, with retries")
     add("--retry", type=int, metavar="N", help="the most calls for a record, with the first one")
     add(
         "--retry-on",

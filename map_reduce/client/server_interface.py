@@ -296,6 +296,7 @@ class ServerInterface:
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Iterator[Result]:
         """Call the function for each item on all workers, as the built-in ``map`` would.
 
@@ -307,7 +308,7 @@ class ServerInterface:
             iterables: the function gets an item of each, until the shortest one ends.
             ordered: if false, results come as soon as they are ready.
             options: as for :meth:`read`, but calls have no time limit unless you set one.
-            concurrency, rate, retry, version, dedupe: as for :meth:`Pipeline.map`.
+            concurrency, rate, retry, version, dedupe, calls_max: as for :meth:`Pipeline.map`.
         """
         from map_reduce.client.items import mapping
 
@@ -317,6 +318,7 @@ class ServerInterface:
             "retry": retry,
             "version": version,
             "dedupe": dedupe,
+            "calls_max": calls_max,
         }
         pipelines = self._pipelines()
         results = mapping.map_items(pipelines, function, iterables, ordered, options, limits)

@@ -24,11 +24,17 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
         concurrency: the most calls in flight; 0: one at a time in each worker.
         rate_per_s: the most calls that begin in a second; 0: no limit.
         cache_key: the key under which the cache keeps the results of calls; "" if it does not.
+        calls_max: the most calls that begin in the run; None: no limit.
+        calls_spent: how many of these earlier jobs of the run have used.
+        step: the name of the step, for people.
     """
 
     concurrency: Count = 0
     rate_per_s: float = 0.0
     cache_key: str = ""
+    calls_max: Count | None = None
+    calls_spent: Count = 0
+    step: str = "map"
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):
@@ -40,6 +46,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
         rate_per_s: infinite if there is no limit.
         lease_s: no call begins later than this after the allowance has arrived.
         delay_s: the first call of a worker waits this long, so that workers take turns.
+        total: the most calls that the attempt begins in its whole life; None: no limit.
     """
 
     version: int = 0
@@ -47,6 +54,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
     rate_per_s: float = math.inf
     lease_s: float = math.inf
     delay_s: float = 0.0
+    total: Count | None = None
 
 
 class FailureStreak(msgspec.Struct, frozen=True, array_like=True):

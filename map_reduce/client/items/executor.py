@@ -37,7 +37,7 @@ from map_reduce.shipping.functions import pickle_functions
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "on_bad_record")
+_REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max", "on_bad_record")
 
 
 def check_call_options(options: Options | None, method: str) -> Options:

@@ -80,10 +80,11 @@ def choose_step_policy(
     retry: object,
     version: object,
     dedupe: object,
+    calls_max: object,
 ) -> CallPolicy | None:
     """Return how the function of a step is called. Raises FunctionError or ConfigError."""
     check_function(method, function, can_be_async=True)
-    policy = choose_policy(function, concurrency, rate, retry, version, dedupe)
+    policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
             f"{name_call(method, function)}: a ready-made function waits for nothing; leave out "

@@ -71,7 +71,7 @@ LIST_ITEMS, FRAME_ROWS = 1000, 10_000
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
     """Return the pipeline of an input; see :meth:`ServerInterface.read`."""
     options = Options() if options is None else check_options(options)
-    for limit in ("concurrency", "rate", "retry"):
+    for limit in ("concurrency", "rate", "retry", "calls_max"):
         if (value := getattr(options, limit)) is not None:
             raise ConfigError(
                 f"in a pipeline, {limit} belongs to the step that makes the calls; leave it out of "
@@ -112,6 +112,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -124,6 +125,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -138,6 +140,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[Any]:
         """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
 
@@ -152,9 +155,12 @@ class Pipeline(Actions[T_co]):
             retry: when to call again for an item: a :class:`Retry`, or its ``attempts``.
             version: with the cache, it stands for the function's code, so edits cost no call.
             dedupe: call once for equal items. Each gets its own copy of the result.
+            calls_max: the most calls in this run, with retries; then ``CallLimitError``.
         """
         name = name_call("map", function)
-        policy = choose_step_policy("map", function, concurrency, rate, retry, version, dedupe)
+        policy = choose_step_policy(
+            "map", function, concurrency, rate, retry, version, dedupe, calls_max
+        )
         if isinstance(function, maps.Fields):
             return self._apply(name, plan.ApplyReadyMade(function))
         if maps.is_ready_made(function):
@@ -175,6 +181,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[T_co]:
         """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`.
 
@@ -183,7 +190,7 @@ class Pipeline(Actions[T_co]):
         """
         name = name_call("filter", function)
         if policy := choose_step_policy(
-            "filter", function, concurrency, rate, retry, version, dedupe
+            "filter", function, concurrency, rate, retry, version, dedupe, calls_max
         ):
             return self._apply(name, plan.CallItems(function, policy, "filter"))
         return self._apply(name, plan.FilterItems(function))
@@ -198,6 +205,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[Any]: ...
 
     @overload
@@ -210,6 +218,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -226,6 +235,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[Any]:
         """Replace each item by the items that ``function(item)`` returns or yields.
 
@@ -239,7 +249,7 @@ class Pipeline(Actions[T_co]):
         """
         name = name_call("flat_map", function)
         if policy := choose_step_policy(
-            "flat_map", function, concurrency, rate, retry, version, dedupe
+            "flat_map", function, concurrency, rate, retry, version, dedupe, calls_max
         ):
             return self._apply(name, plan.CallItems(function, policy, "flat_map"))
         if maps.is_ready_made(function):
@@ -258,6 +268,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[Any]: ...
 
     @overload
@@ -272,6 +283,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[U]: ...
 
     @overload
@@ -286,6 +298,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[Any]: ...
 
     def map_batches(
@@ -299,6 +312,7 @@ class Pipeline(Actions[T_co]):
         retry: Retry | int | None = None,
         version: str | int | None = None,
         dedupe: bool = False,
+        calls_max: int | None = None,
     ) -> Pipeline[Any]:
         """Replace each batch of items by the items that ``function(batch)`` returns. If it returns
         a frame of pandas, Polars or Arrow, the rows become the items.
@@ -322,7 +336,7 @@ class Pipeline(Actions[T_co]):
         """
         name = name_call("map_batches", function)
         policy = choose_step_policy(
-            "map_batches", function, concurrency, rate, retry, version, dedupe
+            "map_batches", function, concurrency, rate, retry, version, dedupe, calls_max
         )
         if size is None:
             size = LIST_ITEMS if format is None else FRAME_ROWS

@@ -427,7 +427,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
         if isinstance(output, SortGroups | JoinGroups):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
         stores = output if isinstance(output, StoreItems) else StoreItems()
-        policy = None if self.call is None else self.call.policy
+        call = self.call
         is_quick = isinstance(output, Shuffle) and not output.calls_functions
         return Stage(
             self.name,
@@ -437,11 +437,22 @@ class PlannedStage(msgspec.Struct, frozen=True):
             keeps_origins=stores.with_origins,
             reverses=isinstance(output, SortGroups) and output.reverse,
             records_at_a_time=self.batch_size if stores.limit is None else 0,
-            calls=None if policy is None else CallLimits(policy.concurrency, policy.rate_per_s),
-            joined_bytes=JOINED_BYTES if policy is None and stores.limit is None else 0,
+            calls=None if call is None else limits_of(call.policy, call.label.text),
+            joined_bytes=JOINED_BYTES if call is None and stores.limit is None else 0,
             reduces_quickly=is_quick
             and not isinstance(output, JoinGroups),  # it can multiply items
         )
+
+
+def limits_of(policy: CallPolicy, step: str) -> CallLimits:
+    """Return the part of a policy that a job's master needs."""
+    return CallLimits(
+        policy.concurrency,
+        policy.rate_per_s,
+        calls_max=policy.calls_max,
+        calls_spent=policy.calls_spent,
+        step=step,
+    )
 
 
 class PipelinePlan(msgspec.Struct, frozen=True):
