@@ -300,6 +300,14 @@ def with_type_of(kind: type[Culprit], message: str, original: BaseException | No
     return error
 
 
+def without_stop_iteration(error: UserCodeError) -> UserCodeError:
+    """Return a plain copy of an error that is a StopIteration too. Python would turn that into a
+    RuntimeError when it leaves a generator or a coroutine."""
+    plain: UserCodeError = type(error).__mro__[1](str(error))
+    plain.original = error.original
+    return plain
+
+
 def _with_both_types(kind: type[Culprit], message: str, original: BaseException) -> Culprit | None:
     def text(self: BaseException) -> str:
         return message

@@ -11,7 +11,7 @@ import contextvars
 import threading
 from typing import Protocol, TypeVar
 
-from map_reduce.errors import UserCodeError
+from map_reduce.errors import UserCodeError, without_stop_iteration
 from map_reduce.util.user_warnings import logged_warnings, warn
 
 _Result_co = TypeVar("_Result_co", covariant=True)
@@ -63,7 +63,4 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
     except UserCodeError as error:
         if not isinstance(error, StopIteration):
             raise
-        # Python turns a StopIteration that leaves a coroutine into a RuntimeError.
-        plain = UserCodeError(str(error))
-        plain.original = error.original
-        raise plain from error.original
+        raise without_stop_iteration(error) from error.original

@@ -526,7 +526,7 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
             f"one map task took {format_duration(explanation.map_tasks.largest)}, the middle one "
             f"{format_duration(explanation.map_tasks.median)}"
         )
-    if explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
+    if 0 < explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
         advice.append(
             f"there are {explanation.slots} slots and "
             f"{_format_count(explanation.splits.count, 'split')}: a compressed "

@@ -6,6 +6,7 @@ import math
 import os
 import random
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -219,3 +220,34 @@ def test_the_progress_bar_counts_items_and_shows_the_time_left(monkeypatch):
 def test_arguments_are_checked_before_the_loop(server, arguments, keywords, error, text):
     with pytest.raises(error, match=text):
         server.map(*arguments, **keywords)
+
+
+def test_an_item_that_cannot_be_sent_fails_in_its_place(server):
+    items = [*range(700), threading.Lock(), *range(50)]
+    got, error = results_before(InputTypeError, server.map(abs, items))
+    assert got == list(range(700))
+    assert "item 700 " in str(error)
+
+
+@each_way
+def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, way):
+    got, error = results_before(MapError, server.map(lambda row: next(iter(row)), ["a", ""], **way))
+    assert got == ["a"]
+    assert "item 1 " in str(error)
+    assert type(error.__cause__) is StopIteration
+
+
+@each_way
+def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(server, way):
+    numpy = pytest.importorskip("numpy")
+    array = numpy.zeros(1 << 18)
+
+    def add(data, number, small):
+        data[0] += number + small
+        return data[0]
+
+    iterables = itertools.repeat(array, 5), range(9), itertools.repeat(1)
+    assert list(server.map(add, *iterables, **way)) == [1, 2, 3, 4, 5]
+    (items,), arrays = mapping._take_repeated_arrays([itertools.repeat(array, 2)])
+    assert arrays[0] is array
+    assert list(items) == ["<array>"] * 2

@@ -1,7 +1,5 @@
 """Stories of a scheduler whose stage streams: rule 12."""
 
-import math
-
 import pytest
 from msgspec.structs import replace
 from scheduling_fakes import RECORDS, FakeCluster, failed_at, items, job, member, scheduler_of
@@ -107,12 +105,8 @@ def test_records_that_are_given_back_begin_in_the_order_of_the_input():
     assert places == sorted(places)
 
 
-@pytest.mark.parametrize(
-    ("waited_s", "left", "task_s"), [(1, 9999, 4), (9, 9999, 9), (math.inf, 9999, 30), (99, 96, 6)]
-)
-def test_tasks_with_calls_grow_while_the_stage_runs(waited_s, left, task_s):
-    limits = CallLimits(concurrency=4)
-    assert count_streamed_records(limits, 2, 1 / 8, waited_s, left) == 8 * task_s
+def test_a_task_with_calls_takes_a_few_seconds_if_a_loop_waits():
+    assert count_streamed_records(CallLimits(concurrency=4), 2, 1 / 8) == 8 * 4
 
 
 def test_repeated_early_and_late_splits_are_mapped_once():

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import partial
-from itertools import islice
+from itertools import chain, islice, repeat
 from typing import Any
 
 from msgspec.structs import replace
@@ -44,6 +45,9 @@ WAITING_BYTES_MAX = 256 << 20
 RESULT_BYTES = 64
 """About what a result takes in memory besides its data."""
 
+REPEATED_BYTES_MIN = 1 << 20
+"""A smaller array travels with each batch."""
+
 BAR_S = 0.2
 """How often the progress bar is drawn while no result arrives."""
 
@@ -61,7 +65,8 @@ def map_items(
     length = _count_items(iterables)
     if len(iterables) > 1:
         spread = spreading.await_with if is_async(function) else spreading.call_with
-        function = partial(spread, function)
+        iterables, arrays = _take_repeated_arrays(iterables)
+        function = partial(spread, function, arrays)
     options = without_time_limit(options)
 
     def build(data: ItemInput, options: Options) -> collection.Pipeline[Any]:
@@ -108,6 +113,23 @@ def _count_items(iterables: Sequence[Iterable[Any]]) -> int | None:
             with contextlib.suppress(OverflowError):  # a range can be longer than any index
                 lengths.append(len(iterable))
     return min(lengths) if len(lengths) == len(iterables) else None
+
+
+def _take_repeated_arrays(
+    iterables: Sequence[Iterable[Any]],
+) -> tuple[list[Iterable[Any]], dict[int, Any]]:
+    """Return the iterables without the large arrays of ``itertools.repeat``, and these arrays by
+    their places. They travel once, with the function."""
+    others, arrays = list(iterables), {}
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
+    for place, iterable in enumerate(iterables):
+        if type(iterable) is repeat:
+            for value in islice(iterable, 1):
+                others[place] = chain([value], iterable)
+                is_plain = type(value) is array_type and not value.dtype.hasobject
+                if is_plain and value.nbytes >= REPEATED_BYTES_MIN:
+                    arrays[place], others[place] = value, ("<array>" for _ in others[place])
+    return others, arrays
 
 
 def _zip_items(iterables: Sequence[Iterable[Any]]) -> Iterator[Any]:
@@ -185,8 +207,23 @@ class _MapLoop:
         if len(batch) < size:
             self._items = None
         if batch:
-            self._pacer.note_sent(len(batch), self._run.add(batch), read_s)
+            try:
+                self._send(batch, read_s)
+            except InputTypeError as error:
+                self._items, self._input_error = None, error
         return read_s
+
+    def _send(self, batch: list[Any], read_s: float) -> None:
+        """If an item cannot be pickled, send those before it, and raise InputTypeError."""
+        first, half = self._run.items_added, len(batch) // 2
+        try:
+            self._pacer.note_sent(len(batch), self._run.add(batch), read_s)
+            return
+        except InputTypeError:
+            if not half or self._run.items_added > first:
+                raise
+        self._send(batch[:half], read_s / 2)
+        self._send(batch[half:], read_s / 2)
 
     def _show_progress(self) -> None:
         elapsed_s = time.monotonic() - self._start_s

@@ -23,7 +23,15 @@ from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.recognition import recognise_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
-from map_reduce.errors import ClusterError, FunctionError, JobError, JobLostError, shortened
+from map_reduce.errors import (
+    ClusterError,
+    FunctionError,
+    JobError,
+    JobLostError,
+    UserCodeError,
+    shortened,
+    without_stop_iteration,
+)
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.job import TTL_S_MAX, Job, Options
@@ -132,6 +140,11 @@ class PipelineRunner:
                 "the ServerInterface was closed before this loop had all its results. Put the loop "
                 "inside the `with` block, or call list() on the results there"
             ) from None
+        except RuntimeError as error:
+            cause = error.__cause__
+            if not (isinstance(cause, UserCodeError) and isinstance(cause, StopIteration)):
+                raise
+            raise without_stop_iteration(cause) from cause.original
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""

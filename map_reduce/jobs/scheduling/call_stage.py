@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Iterator, Mapping
 
@@ -61,7 +60,6 @@ class CallStage:
         self._statuses: dict[AttemptId, CallStatus] = {}
         self._started = self._retried = 0
         self._record_s: float | None = None  # in the last task that has made calls
-        self._wall_s = 0.0  # of all tasks that have ended under this master
         self._recent = 0  # calls that have begun under this master
         self._samples: deque[tuple[float, int]] = deque()  # times, and that number at each
 
@@ -74,13 +72,11 @@ class CallStage:
     def has_short_tasks(self) -> bool:
         """Whether each task is cut to :meth:`task_records` when it begins."""
         stage = self._ledger.stage
-        return bool(stage.streams and stage.records_at_a_time and self.limits.concurrency)
+        is_awaited = stage.streams and stage.has_loop
+        return bool(is_awaited and stage.records_at_a_time and self.limits.concurrency)
 
     def task_records(self) -> int:
-        lanes, ledger = max(1, self._lanes), self._ledger
-        waited_s = self._wall_s / lanes if ledger.stage.has_loop else math.inf
-        left = sum(task.records or 0 for task in ledger.maps) - ledger.records
-        return count_streamed_records(self.limits, lanes, self._record_s, waited_s, left)
+        return count_streamed_records(self.limits, max(1, self._lanes), self._record_s)
 
     def divide_tasks(self) -> None:
         """Divide the tasks that have not begun, if slow calls will not divide them."""
@@ -124,7 +120,6 @@ class CallStage:
     def note_output(self, attempt: Attempt, output: MapOutput, now_s: float) -> None:
         """Count the calls that an attempt has made since its last status."""
         self._count(attempt.id, output.counts.calls_started, output.counts.calls_retried)
-        self._wall_s += output.counts.wall_s
         if output.counts.calls_started:
             self._record_s = output.counts.wall_s / min(
                 output.counts.calls_started, output.counts.records_in or 1

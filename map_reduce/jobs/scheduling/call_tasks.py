@@ -4,9 +4,9 @@ An attempt has fewer and fewer calls in flight towards its end. So the best is o
 *lane*, that is, for each attempt that runs at a time. Stored parts are first joined into large
 splits, in the same way by every master. These are then divided by the slots that the cluster has.
 
-If the stage streams, the results of a task arrive together. So each task is cut when it begins.
-The first ones take a few seconds. Later ones take longer, since each end costs about half a call's
-time on all of the task's share of the concurrency.
+The results of a task arrive together. So if a loop waits for them, tasks take a few seconds, and
+each is cut when it begins. That has a price, which other runs do not pay: a lane begins its next
+task only when the slowest call of the last one has ended.
 """
 
 from __future__ import annotations
@@ -23,32 +23,25 @@ JOINED_BYTES_MAX = 64 << 20
 LANE_RECORDS_MIN = 32
 """Fewer records are not worth another process."""
 
-STREAMED_CALLS_S_MIN, STREAMED_CALLS_S_MAX = 4.0, 30.0
-"""If its results stream, a task should take as long as a loop has waited so far, within bounds."""
+STREAMED_CALLS_S = 4.0
+"""How long a task should take if a loop waits for its results."""
 
 ROUNDS_MIN = 4
 """But it has at least so many times the calls that it makes at once, or its end costs too much."""
 
 
-def count_streamed_records(
-    limits: CallLimits, lanes: int, record_s: float | None, waited_s: float, records_left: int
-) -> int:
-    """Return the number of records for the next task of a stage that streams.
+def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | None) -> int:
+    """Return the number of records for the next task of a stage that a loop reads.
 
     Args:
         record_s: the time of the last task, divided by its records; None before the first.
-        waited_s: how long the stage has run; infinite if it was not started for a loop.
-        records_left: including those of running tasks.
     """
     at_once = math.ceil(limits.concurrency / lanes)
     records: float = at_once
-    task_s = STREAMED_CALLS_S_MIN
     if record_s is not None:
-        lane_s = record_s * records_left / lanes  # all lanes should end together
-        task_s = max(task_s, min(waited_s, lane_s, STREAMED_CALLS_S_MAX))
-        records = max(at_once * min(at_once, ROUNDS_MIN), task_s / max(record_s, 1e-6))
+        records = max(at_once * min(at_once, ROUNDS_MIN), STREAMED_CALLS_S / max(record_s, 1e-6))
     if limits.rate_per_s:
-        records = min(records, task_s * limits.rate_per_s / lanes)
+        records = min(records, STREAMED_CALLS_S * limits.rate_per_s / lanes)
     return math.ceil(records)
 
 
