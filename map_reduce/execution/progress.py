@@ -80,6 +80,8 @@ class ProgressTracker:
         locate: returns the place of that record, in a map task.
         on_restart: called before the attempt repeats calls of the user's functions.
         on_entry: takes the name and the file of a finished entry for the cache.
+        open_journal: the file from which the node takes the last outcomes of calls, if it ends the
+            process.
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
@@ -98,6 +100,7 @@ class ProgressTracker:
         self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
         self.on_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
+        self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none
         self.is_stopped = False

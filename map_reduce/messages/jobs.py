@@ -91,6 +91,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     calls_started: int = 0  # of functions with a concurrency, a rate or retries
     calls_retried: int = 0
     intermediate_bytes: int = 0  # of stored_bytes, data between stages, which has fewer copies
+    calls_charged: int = 0  # against a calls_max, with all that lost attempts were allowed
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

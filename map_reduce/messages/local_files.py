@@ -58,6 +58,9 @@ class LocalInput(NamedTuple):
     gaps: tuple[LocalGap, ...] = ()
 
 
+OPEN_JOURNAL_FILE = "open-journal"
+"""The name of the entry with the outcomes of calls that an attempt has not handed over yet."""
+
 BAD_RECORDS_FILE = "bad-records"
 """The name under which an attempt hands its node the records that it has left out. It does so as
 with an entry for the cache."""

@@ -446,7 +446,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
     must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
     so not checked for such errors. ``record``: the number in its split of the record at which a map
-    task has failed, if known."""
+    task has failed, if known. ``calls_started``: the managed calls that it has begun, if known."""
 
     failure: Failure
     retry: bool
@@ -456,6 +456,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     doubtful: tuple[int, ...] = ()
     rest: Rest | None = None
     record: int = 0
+    calls_started: Count | None = None
 
 
 Outcome = MapOutput | ReduceOutput | Checked | Sampled | Counted | Failed

@@ -270,7 +270,12 @@ class Node:
 
     def close(self) -> None:
         """Leave the ring and end all parts, in the reverse order of their start."""
+        self._closers.callback(self.stop_calls)
         self._closers.close()
+
+    def stop_calls(self) -> None:
+        """Stop the calls of this node's workers, and return when their answers are stored."""
+        self._parts.executor.attempts.stop_calls()
 
     def expect_work(self) -> None:
         """Prepare for a job with work for every slot, which a client in this process is about to

@@ -393,6 +393,11 @@ class Session:
         if self._closed:
             raise ClusterError("this ServerInterface was closed; create a new one")
 
+    def stop_calls(self) -> None:
+        """Stop the calls of a node in this process, and return when their answers are stored."""
+        if self._node is not None and os.getpid() == self._owner_pid:
+            self._node.stop_calls()
+
     def close_first(self, closer: Callable[[], None]) -> None:
         """Call this function on closing, before anything else ends."""
         self._closers.callback(closer)

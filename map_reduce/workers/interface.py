@@ -7,6 +7,7 @@ Like the modules of ``messages``, this has no ``from __future__ import annotatio
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -102,6 +103,7 @@ class Assignment(msgspec.Struct, eq=False):
     outcome and the output of a map or a large reduce; before that ``gave_back`` if the attempt
     leaves records to others, ``wrote`` with what user code prints, and ``made_entry`` with the name
     and the file of each entry for the cache. ``calls`` is set if its stage has limits for calls.
+    ``supervised`` is entered for as long as entries can come, also if the attempt is stopped.
     """
 
     order: StartAttempt
@@ -111,6 +113,7 @@ class Assignment(msgspec.Struct, eq=False):
     wrote: Callable[[Sequence[WrittenLine]], None] = lambda lines: None
     made_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
     calls: "CallLink | None" = None
+    supervised: Callable[[], AbstractContextManager[None]] = nullcontext
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False
     is_preempted: bool = False  # another job needs its slot

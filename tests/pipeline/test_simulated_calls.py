@@ -138,3 +138,16 @@ def test_a_master_that_is_cut_off_with_its_attempt_stops_calling(server, runs, m
     verdict, problem = simulate(server, runs, plan, LIMITS[0])
     assert verdict.takeovers
     assert problem is None if waits else problem.endswith("calls in flight")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("calls_max", [RECORDS // 2, RECORDS, 10 * RECORDS])
+def test_calls_never_exceed_calls_max(server, runs, calls_max):
+    takeovers = 0
+    for seed in range(4):
+        limits = {"concurrency": CONCURRENCY, "calls_max": calls_max}
+        verdict, problem = simulate(server, runs, draw_plan(seed), limits)
+        assert sum(len(run.calls) for run in runs) <= calls_max, f"seed {seed}"
+        assert problem is None or (calls_max <= RECORDS and "calls_max" in str(problem))
+        takeovers += verdict.takeovers
+    assert takeovers or calls_max < RECORDS

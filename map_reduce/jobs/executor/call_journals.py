@@ -15,10 +15,11 @@ from map_reduce.blocks.disk_store import digest_of_file
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.calls.journal import keep_reusable_rows
+from map_reduce.execution.calls.journal import close_journal, keep_reusable_rows
 from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
+from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +44,9 @@ class CallJournals:
 
     def put(self, attempt: AttemptId, calls: CallWork, name: str, path: Path) -> None:
         """Store a journal, and delete its file."""
+        if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
+            path.unlink(missing_ok=True)
+            return
         try:
             ref = BlockRef(
                 names.journals(attempt) + name, path.stat().st_size, digest_of_file(path)
@@ -79,6 +83,14 @@ class CallJournals:
                     self._cache.fetch(entry, unfinished / entry.name)
                 unfinished.replace(folder)
         return folder
+
+
+def _close(path: Path) -> str:
+    try:
+        return close_journal(path)
+    except (OSError, *NOT_DECODABLE) as error:
+        log.info("the open journal of a stopped attempt cannot be read: %s", error)
+        return ""
 
 
 def _prepare_for_cache(path: Path) -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -20,7 +21,7 @@ class EntryUploads:
     def __init__(self, driver: Driver, put: Callable[[str, Path], object]) -> None:
         self._driver = driver
         self._store = put
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()
         self._pending = 0
         self._then: Callable[[], None] | None = None
 
@@ -29,6 +30,21 @@ class EntryUploads:
         with self._lock:
             self._pending += 1
         self._driver.start(ThreadGroup.STORERS, as_steps(partial(self._put, name, path)))
+
+    @contextmanager
+    def expecting(self) -> Iterator[None]:
+        """Count as unfinished while the block runs, since further entries can come."""
+        with self._lock:
+            self._pending += 1
+        try:
+            yield
+        finally:
+            self._finish_one()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait until all entries are stored. Returns False if the time is over first."""
+        with self._lock:
+            return self._lock.wait_for(lambda: not self._pending, timeout_s)
 
     def when_stored(self, then: Callable[[], None]) -> None:
         """Call ``then`` when all entries are stored: at once, or from the thread of the last."""
@@ -42,8 +58,12 @@ class EntryUploads:
         try:
             self._store(name, path)
         finally:
-            with self._lock:
-                self._pending -= 1
-                then = None if self._pending else self._then
-            if then is not None:
-                then()
+            self._finish_one()
+
+    def _finish_one(self) -> None:
+        with self._lock:
+            self._pending -= 1
+            then = None if self._pending else self._then
+            self._lock.notify_all()
+        if then is not None:
+            then()

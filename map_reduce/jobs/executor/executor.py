@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -38,6 +39,7 @@ from map_reduce.jobs.master.context import LocalPeer
 from map_reduce.messages import (
     AdoptJob,
     AllowCalls,
+    AttemptId,
     Answer,
     CheckFunctions,
     DeleteStageData,
@@ -69,11 +71,15 @@ from map_reduce.transport.batching import answer_each
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
+    from map_reduce.jobs.executor.entry_uploads import EntryUploads
     from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.restored import RestoredJobs
 
 log = logging.getLogger(__name__)
+
+JOURNALS_WAIT_S = 3.0
+"""How long a node that closes, or a next attempt, waits for the journals of a stopped attempt."""
 
 
 class ExecutorSettings(NamedTuple):
@@ -145,7 +151,8 @@ class Executor:
         self._totals = observers.totals
         self._alone = settings.alone
         self._fetcher = fetching(self._is_wanted)
-        self._lock = threading.Lock()  # guards the state
+        self._lock = threading.Lock()  # guards the state, and the uploads of journals
+        self._uploads: WeakValueDictionary[AttemptId, EntryUploads] = WeakValueDictionary()
         self._state = ExecutorState(
             now_s=clock.now_s,
             attempts_max=settings.attempts_max,
@@ -259,6 +266,26 @@ class Executor:
         self._fetcher.forget_job(job_id)
         self._reporter.invite()
 
+    def stop_calls(self) -> None:
+        """Stop all attempts that make calls, and wait until their answers are stored."""
+        with self._lock:
+            attempts = list(self._state.call_links)
+            for attempt in attempts:
+                self._state.forget(attempt)
+        for attempt in attempts:
+            self._pool.stop(*msgspec.structs.astuple(attempt))
+        self._await_journals()
+
+    def _await_journals(self) -> None:
+        """Wait until the last answers of stopped attempts are stored."""
+        with self._lock:
+            running = self._state.call_links
+            stopped = [each for each in self._uploads.items() if each[0] not in running]
+        for attempt, uploads in stopped:
+            if not uploads.wait(JOURNALS_WAIT_S):
+                log.warning("the last answers of %s are not stored, and can be repeated", attempt)
+                return
+
     def delete_stage_data(self, message: DeleteStageData) -> Message:
         """Delete what this node keeps of stages that no later stage needs."""
         prefixes = names.stage_prefixes(message.job_id, message.shuffles, message.outputs)
@@ -300,6 +327,8 @@ class Executor:
         return None if functions is None else LocalInput(functions)
 
     def _fetch_and_submit(self, order: StartAttempt) -> Steps[None]:
+        if isinstance(order.work, MapWork) and order.work.calls is not None:
+            self._await_journals()  # of a run that was cancelled a moment ago
         try:
             local = yield from self._fetcher.fetch(order)
         except Exception as error:  # noqa: BLE001  # the master must learn of it
@@ -345,6 +374,10 @@ class Executor:
 
                 uploads = entry_uploads.EntryUploads(self._driver, put)
                 assignment.made_entry = uploads.add
+                if assignment.calls is not None:
+                    assignment.supervised = uploads.expecting
+                    with self._lock:
+                        self._uploads[order.attempt] = uploads
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
             assignment.made_entry = partial(take_file, assignment.made_entry)
             self._pool.submit(assignment)

@@ -192,7 +192,8 @@ class Journal:
             finals += shard.finals
             histories += shard.troubles
             begun += shard.begun
-        return LedgerContents(cuts, tuple(maps), tuple(finals), tuple(histories), tuple(begun))
+        wins = tuple(maps), tuple(finals)
+        return LedgerContents(cuts, *wins, tuple(histories), tuple(begun), self.state.calls_reserved)
 
     @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:
@@ -205,9 +206,11 @@ class Journal:
             return
         if batch.ending is None:
             yield from self._create_shards()
-        if batch.cuts is None and batch.ending is None:
+        if batch.cuts is None and batch.ending is None and not batch.calls_reserved:
             return
         state = self.state
+        if batch.calls_reserved:
+            state = msgspec.structs.replace(state, calls_reserved=batch.calls_reserved)
         if batch.cuts is not None:
             state = msgspec.structs.replace(state, cuts=batch.cuts)
         if batch.ending is not None:

@@ -7,6 +7,7 @@ differently. So
 - a reduce task is given out only when the copy contains all map outputs that it reads, and the
   cut that it is part of;
 - a client that reads a stream gets only the parts that the copy contains;
+- calls under a ``calls_max`` are granted only when the job's record reserves them;
 - the end is announced only when it is in the job's record;
 - map tasks are given out without waiting, since they depend on no committed results.
 
@@ -56,6 +57,7 @@ class CommitBatcher:
         self._finals: dict[Task, None] = {}
         self._failed_tasks: dict[Task, None] = {}
         self._cuts = False
+        self._calls_reserved = 0
         self._since_s = 0.0  # when the oldest of them was added
         self._number = 0
 
@@ -93,6 +95,10 @@ class CommitBatcher:
         """Note that the reduce tasks have been cut."""
         self._cuts = True
 
+    def reserve(self, calls: int) -> None:
+        """Raise the number of calls that the job's record reserves."""
+        self._calls_reserved = calls
+
     def ended(self) -> None:
         """Drop everything: after the job's end nothing else has to be written."""
         self._clear()
@@ -102,12 +108,13 @@ class CommitBatcher:
         self._finals.clear()
         self._failed_tasks.clear()
         self._cuts = False
+        self._calls_reserved = 0
 
     def is_due(self, ledger: Ledger, ending: JobEnd | None, now_s: float) -> bool:
         """Whether to write a batch, or the end, now."""
         if self.in_flight is not None:
             return False
-        if ending is not None:
+        if ending is not None or self._calls_reserved:
             return True
         if not (self._maps or self._finals or self._failed_tasks or self._cuts):
             return False
@@ -146,6 +153,7 @@ class CommitBatcher:
             cuts=ledger.cuts if self._cuts else None,
             ending=ending,
             map_tasks=tuple(task.index for task in self._maps),
+            calls_reserved=self._calls_reserved,
         )
         self._clear()
         return self.in_flight

@@ -55,6 +55,7 @@ class Commit(msgspec.Struct, frozen=True):
     Each shard replaces the one that the ledger had under its label. ``cuts`` and ``ending`` go to
     the job's own record if they are not None. ``map_tasks`` are the map tasks that are new in the
     shards. The master replaces an ``ending`` by a ``stage_end`` if more stages follow.
+    ``calls_reserved`` also goes to the job's record, unless it is 0.
     """
 
     number: int
@@ -63,6 +64,7 @@ class Commit(msgspec.Struct, frozen=True):
     ending: JobEnd | None
     map_tasks: tuple[int, ...]
     stage_end: StageEnd | None = None
+    calls_reserved: int = 0
 
 
 class Finish(msgspec.Struct, frozen=True):

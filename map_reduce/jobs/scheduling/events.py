@@ -56,6 +56,7 @@ class LedgerContents(NamedTuple):
     finals: tuple[FinalWin, ...]
     failure_histories: tuple[FailureHistory, ...] = ()
     begun: tuple[AttemptsBegun, ...] = ()
+    calls_reserved: int = 0
 
 
 class TakenOver(msgspec.Struct, frozen=True):

@@ -101,6 +101,7 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         entries_unusable=earlier.entries_unusable + current.entries_unusable,
         calls_started=earlier.calls_started + current.calls_started,
         calls_retried=earlier.calls_retried + current.calls_retried,
+        calls_charged=earlier.calls_charged + current.calls_charged,
         calls_needed=earlier.calls_needed + current.calls_needed,
         calls_reused=earlier.calls_reused + current.calls_reused,
     )

@@ -217,6 +217,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     ``cancel`` is the reason why a client wants the job to end, or "". ``stages`` are the blocks
     with the ends of the stages that are done; ``cuts`` belong to the next one. Its shards
     begin with ``shard_members``, since the job's first members may be gone by then.
+    ``calls_reserved``: the most calls that masters have granted in it (``call_budget.py``).
     """
 
     cuts: tuple[int, ...] | None = None
@@ -225,6 +226,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     unused: bool = False  # version 0.1 wrote a field here
     stages: tuple[BlockRef, ...] = ()
     shard_members: Config = ()
+    calls_reserved: int = 0
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

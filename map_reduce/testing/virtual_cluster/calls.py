@@ -40,6 +40,8 @@ def make_calls(
             last_calls_s.append(last_s)
             return
         while left and in_flight < allowance.calls and allowance.rate_per_s:
+            if allowance.total is not None and len(run.calls) >= allowance.total:
+                break
             due_s = first_s if last_s is None else last_s + 1 / allowance.rate_per_s
             if not due_s <= now_s() <= arrived_s + allowance.lease_s:
                 break

@@ -104,6 +104,9 @@ class SimulatedPool:
         output: OutputData = None
         if isinstance(outcome, MapOutput):
             outcome = msgspec.structs.replace(outcome, rest=rest)
+            if assignment.calls is not None:
+                counts = msgspec.structs.replace(outcome.counts, calls_started=len(run.calls))
+                outcome = msgspec.structs.replace(outcome, counts=counts)
             output = b"" if outcome.kept is None else None
         yield Sleep(self._draws.within(*WORK_MS) / 1000)
         if self._running.get(run.attempt) is run:  # otherwise it was stopped

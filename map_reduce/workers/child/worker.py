@@ -48,6 +48,7 @@ from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
 from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import (
     Failed,
     MapOutput,
@@ -198,6 +199,7 @@ class WorkerProcess:
         tracker, watch = self._tracker, self._watch
         tracker.on_restart = partial(self._output.mark, RESTARTED)
         tracker.on_entry = partial(self._hand_over_entry, run)
+        tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
         small = bytearray()
         mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
@@ -242,6 +244,9 @@ class WorkerProcess:
         watch.end()
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         calls = run.order.work.calls if isinstance(run.order.work, MapWork) else None
+        if calls is not None and isinstance(outcome, Failed):
+            status = tracker.call_status()
+            outcome = msgspec.structs.replace(outcome, calls_started=status.started if status else 0)
         concurrency = 0 if calls is None else calls.limits.concurrency
         recycle = (
             _flush() or leftovers.reason_to_recycle(concurrency) or self._reason_to_recycle(outcome)

@@ -24,6 +24,7 @@ import select
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,6 +32,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from map_reduce.errors import ProtocolError
+from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
@@ -191,7 +193,8 @@ class Slot:
         if task is None:
             self._wait(None)
             return True
-        outcome, output = self._attempt(task)
+        with task.supervised():
+            outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
             outcome = _with_last_lines(outcome, task)
         with self._lock:
@@ -212,6 +215,7 @@ class Slot:
             if task is self._sent_ahead:
                 self._sent_ahead = None
                 if self._is_unwanted(task):  # its wake-up may have been cleared before
+                    self._rescue_journals(task)
                     self._end_worker()
                     return None, None
             else:
@@ -337,9 +341,7 @@ class Slot:
                 if message.number == task.number:
                     self._gave_back(task, message.rest)
             elif isinstance(message, EntryMade):
-                names = task.number, message.name
-                path = entry_path(self._launch.scratch, *names)
-                task.made_entry(message.name, self._take_file(entry_path(folder, *names), path))
+                self._take_entry(task, folder, message.name)
             elif isinstance(message, SetUpFailed):
                 return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):
@@ -363,6 +365,7 @@ class Slot:
 
                 position = _last_position(task, folder)
                 self._read_output(task, EVERYTHING, last=True)
+                self._rescue_journals(task)
                 cause_of_exit = self._end_worker()
                 return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
@@ -393,7 +396,24 @@ class Slot:
         if not self._worker.needs_clean_up:
             self._worker.kill()  # or reading might never catch up with its output
             self._read_output(task, EVERYTHING, last=True)
+        self._rescue_journals(task)
         self._end_worker()
+
+    def _rescue_journals(self, task: Assignment) -> None:
+        """Take the outcomes of calls that are still in the folder of a process that ends."""
+        assert self._worker is not None
+        if task.calls is None:
+            return
+        folder = self._worker.folder_for(task)
+        prefix = entry_path(folder, task.number, "").name
+        with suppress(FileNotFoundError):  # it has none, or has just handed them over
+            self._take_entry(task, folder, OPEN_JOURNAL_FILE)
+        for path in list(folder.glob(f"{prefix}[0-9]*")):
+            self._take_entry(task, folder, path.name.removeprefix(prefix))
+
+    def _take_entry(self, task: Assignment, folder: Path, name: str) -> None:
+        path = entry_path(self._launch.scratch, task.number, name)
+        task.made_entry(name, self._take_file(entry_path(folder, task.number, name), path))
 
     def _read_output(self, task: Assignment, upto: int, *, last: bool = False) -> None:
         """Pass on what user code has printed in this attempt."""

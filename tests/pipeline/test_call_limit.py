@@ -1,0 +1,76 @@
+"""``calls_max`` is exact, and a run that ends early keeps every answer."""
+
+import signal
+import subprocess
+import sys
+import uuid
+
+import pytest
+
+from map_reduce import Cache, Options, Retry, reducers
+from map_reduce.client.items import windows
+from map_reduce.errors import CallLimitError
+
+pytestmark = pytest.mark.long
+
+SCRIPT = """
+import os, signal, sys, threading
+from map_reduce import Options, ServerInterface
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with open("pid", "w") as file:
+    file.write(f"{os.getpid()} {sys.argv[1]}")
+def ask(n):
+    with open("asked", "a") as asked:
+        asked.write(f"{n} ")
+    if n == 5 and os.path.exists("stop"):
+        os.remove("stop")
+        os.kill(*map(int, open("pid").read().split()))
+        threading.Event().wait(60)
+    return n
+with ServerInterface() as server:
+    server.read(range(8), options=Options(cache=True)).map(ask, concurrency=1).collect()
+"""
+
+
+def test_a_run_uses_the_whole_limit_and_the_next_one_needs_exactly_the_rest(read, calls):
+    numbers = read(range(70), options=Options(cache=Cache(values=uuid.uuid4().hex)))
+    asked = numbers.map(calls.noting("ask"), concurrency=4, calls_max=35)
+    with pytest.raises(CallLimitError, match=r"test_call_limit.py.*calls_max=35.*in the cache"):
+        asked.collect()
+    assert calls.count("ask") == 35
+    assert asked.collect() == [*range(70)]
+    assert calls.count("ask") == 70
+
+
+def test_retries_of_a_job_count(server, calls):
+    ask = calls.noting("ask", lambda n: 1 / 0)
+    options = Options(retry=Retry(9, backoff_s=0), calls_max=4)
+    with pytest.raises(CallLimitError):
+        server.startup([1], lambda _, n: ask(n), reducers.sum, options=options).result()
+    assert calls.count("ask") == 4
+
+
+def test_the_limit_holds_across_the_rounds_of_take(read, calls):
+    with pytest.raises(CallLimitError, match="calls_max=5"):
+        read(range(50)).filter(calls.noting("ask", lambda n: n > 40), calls_max=5).take(2)
+    assert calls.count("ask") == 5
+
+
+def test_the_limit_holds_across_windows(server, calls, monkeypatch):
+    monkeypatch.setattr(windows, "FIRST_ITEMS", 1)
+    monkeypatch.setattr(windows, "ITEMS_MAX", 1)
+    first = server._session.cluster.items_per_chunk * 2
+    with pytest.raises(CallLimitError):
+        list(server.map(calls.noting("ask"), iter(range(9 * first)), concurrency=50, calls_max=first))
+    assert calls.count("ask") == first
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_keeps_every_answer(tmp_path, monkeypatch, number):
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
+    (tmp_path / "script.py").write_text(SCRIPT)
+    (tmp_path / "stop").touch()
+    command = [sys.executable, "script.py", str(number.value)]
+    for status in -number, 0:
+        assert subprocess.run(command, cwd=tmp_path, timeout=60, check=False).returncode == status
+    assert (tmp_path / "asked").read_text().split() == list("012345567")
