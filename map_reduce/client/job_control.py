@@ -166,6 +166,11 @@ class JobControl(StoredInput):
         tally = self._monitor.status(tally=True).tally
         return tally.records_skipped + tally.keys_skipped
 
+    @property
+    def _calls_charged(self) -> int:
+        """The calls that count against a ``calls_max``, after the job's end."""
+        return self._monitor.status(tally=True).figures.calls_charged
+
     def bad_records(self, timeout_s: float | None = None) -> BadRecords:
         """Wait for the end, and return all records and keys that were left out, with their errors.
 

@@ -219,6 +219,10 @@ def submit(
                 is_open=stages.is_open,
                 has_loop=stages.has_loop,
             )
+            if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
+                from map_reduce.client import termination  # late: few jobs make calls
+
+                termination.keep_answers_at_sigterm(session)
             cache = None
             if stages.plan_cache is not None:
                 puts = submission.put_input, submission.put_dataset_block

@@ -61,7 +61,9 @@ def test_the_limit_holds_across_windows(server, calls, monkeypatch):
     monkeypatch.setattr(windows, "ITEMS_MAX", 1)
     first = server._session.cluster.items_per_chunk * 2
     with pytest.raises(CallLimitError):
-        list(server.map(calls.noting("ask"), iter(range(9 * first)), concurrency=50, calls_max=first))
+        list(
+            server.map(calls.noting("ask"), iter(range(9 * first)), concurrency=50, calls_max=first)
+        )
     assert calls.count("ask") == first
 
 

@@ -69,9 +69,13 @@ def map_items(
         function = partial(spread, function, arrays)
     options = without_time_limit(options)
 
-    def build(data: ItemInput, options: Options) -> collection.Pipeline[Any]:
+    def build(data: ItemInput, options: Options, calls_spent: int = 0) -> collection.Pipeline[Any]:
         mapped = collection.read(runner, data, options).map(function, **limits)
-        return collection.Pipeline(runner, replace(mapped._step, name=name), options)
+        step: Any = replace(mapped._step, name=name)
+        if calls_spent:
+            policy = replace(step.operation.policy, calls_spent=calls_spent)
+            step = replace(step, operation=replace(step.operation, policy=policy))
+        return collection.Pipeline(runner, step, options)
 
     empty = build(ItemInput((), keyed=False, length=length), options)
     calls = getattr(empty._step, "operation", None)
@@ -79,8 +83,8 @@ def map_items(
     if policy is not None or options.cache or (options.skip and options.skip.share is not None):
         from map_reduce.client.items import windows
 
-        def start(data: ItemInput, options: Options) -> PipelineHandle[Any]:
-            return build(data, options)._start_for_loop(name)
+        def start(data: ItemInput, options: Options, calls_spent: int) -> PipelineHandle[Any]:
+            return build(data, options, calls_spent)._start_for_loop(name)
 
         loop = windows.WindowLoop(start, options, length, policy.rate_per_s if policy else 0.0)
         new_bar = partial(windows.WindowBar, name, runner.show_progress, length)

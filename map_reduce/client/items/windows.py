@@ -63,14 +63,14 @@ class WindowLoop:
     """Reads the windows, and hands out the results of their jobs.
 
     Args:
-        start: submits the job for some items.
+        start: submits the job for some items, after so many calls that count against a limit.
         length: the number of items, if it is known.
         rate_per_s: the limit for calls; 0 if there is none.
     """
 
     def __init__(
         self,
-        start: Callable[[ItemInput, Options], PipelineHandle[Any]],
+        start: Callable[[ItemInput, Options, int], PipelineHandle[Any]],
         options: Options,
         length: int | None,
         rate_per_s: float,
@@ -81,7 +81,7 @@ class WindowLoop:
         self._pause_s = 1 / rate_per_s if rate_per_s else 0.0
         self._input_error: Exception | None = None
         self._has_more = True
-        self._items_read = self._skipped = 0
+        self._items_read = self._skipped = self._calls_spent = 0
 
     def results(
         self,
@@ -147,10 +147,11 @@ class WindowLoop:
         if skip is not None and skip.share != 1 and not is_whole:
             options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
-        handle = self._start(data, options)
+        handle = self._start(data, options, self._calls_spent)
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
             self._skipped += handle.skipped_total
+            self._calls_spent += handle._calls_charged
         except BadRecordsError as error:
             if options is not self._options:
                 error.args = (

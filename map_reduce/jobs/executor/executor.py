@@ -39,8 +39,8 @@ from map_reduce.jobs.master.context import LocalPeer
 from map_reduce.messages import (
     AdoptJob,
     AllowCalls,
-    AttemptId,
     Answer,
+    AttemptId,
     CheckFunctions,
     DeleteStageData,
     Done,
@@ -71,9 +71,9 @@ from map_reduce.transport.batching import answer_each
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
-    from map_reduce.jobs.executor.entry_uploads import EntryUploads
     from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor.call_journals import CallJournals
+    from map_reduce.jobs.executor.entry_uploads import EntryUploads
     from map_reduce.jobs.executor.restored import RestoredJobs
 
 log = logging.getLogger(__name__)

@@ -193,7 +193,9 @@ class Journal:
             histories += shard.troubles
             begun += shard.begun
         wins = tuple(maps), tuple(finals)
-        return LedgerContents(cuts, *wins, tuple(histories), tuple(begun), self.state.calls_reserved)
+        return LedgerContents(
+            cuts, *wins, tuple(histories), tuple(begun), self.state.calls_reserved
+        )
 
     @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:

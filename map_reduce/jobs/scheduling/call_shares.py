@@ -57,6 +57,7 @@ class _AttemptShare(msgspec.Struct):
     waited_s: float = -math.inf  # when it last reported a call that waits for the rate
     status: CallStatus | None = None
     is_known: bool = True  # False: it can still obey an allowance of an earlier master
+    total: int | None = None  # for its next allowance (``call_budget.py``)
 
     def is_starting(self, now_s: float) -> bool:
         has_begun = self.status is not None and (self.status.wanted or self.status.started)
@@ -95,7 +96,8 @@ class CallShares:
     @property
     def is_limited(self) -> bool:
         """Whether there is anything to divide."""
-        return bool(self._limits.concurrency or self._limits.rate_per_s)
+        limits = self._limits
+        return bool(limits.concurrency or limits.rate_per_s) or limits.calls_max is not None
 
     def held(self) -> tuple[int, float]:
         """The calls and the rate that attempts can be using."""
@@ -114,7 +116,9 @@ class CallShares:
             possible = min(possible, free_rate / (rate / (len(self._shares) + wanted) / 2))
         return int(possible)
 
-    def begin(self, attempt: AttemptId, openings: int, now_s: float) -> Allowance:
+    def begin(
+        self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
+    ) -> Allowance:
         """Give a new attempt its part of what is free for so many :meth:`openings`."""
         calls, rate, lane, delay_s = 1, math.inf, 0, 0.0
         if self.is_limited:
@@ -125,8 +129,10 @@ class CallShares:
             lanes = {share.lane for share in self._shares.values()}
             lane = next(lane for lane in count() if lane not in lanes)
             delay_s = (lane + self._has_history) / self._limits.rate_per_s
-        allowance = Allowance(next(self._versions), calls, rate, self._lease_s, delay_s)
-        self._shares[attempt] = _AttemptShare(allowance, calls, rate, lane, now_s, now_s, now_s)
+        allowance = Allowance(next(self._versions), calls, rate, self._lease_s, delay_s, total)
+        self._shares[attempt] = _AttemptShare(
+            allowance, calls, rate, lane, now_s, now_s, now_s, total=total
+        )
         return allowance
 
     def take_over(self, adopted: Sequence[AttemptId], now_s: float) -> None:
@@ -145,7 +151,14 @@ class CallShares:
         if may_run and self.is_limited:
             self._given_up.append((self._expiry_s(share.sent_s, now_s), share))
 
-    def note(self, attempt: AttemptId, status: CallStatus, now_s: float) -> Allowance | None:
+    def is_current(self, attempt: AttemptId, status: CallStatus) -> bool:
+        """Whether a report confirms the attempt's latest allowance."""
+        latest = self._shares[attempt].allowance
+        return latest is not None and status.allowance.version == latest.version
+
+    def note(
+        self, attempt: AttemptId, status: CallStatus, now_s: float, total: int | None = None
+    ) -> Allowance | None:
         """Note an attempt's report. Returns an allowance to send, if one is due.
 
         Leases are only renewed here, so an attempt that is not heard stops calling.
@@ -154,12 +167,15 @@ class CallShares:
         if not self._can_change:
             return None
         _measure(share, status, now_s)
+        share.total = total
         if share.allowance is None:
             return self._confirm_adopted(share, status, now_s)
-        is_confirmed = status.allowance.version == share.allowance.version
+        is_confirmed = self.is_current(attempt, status)
         if is_confirmed:
             share.held_calls = max(share.allowance.calls, status.admitted)
             share.held_rate, share.is_known = share.allowance.rate_per_s, True
+        if total != share.allowance.total:
+            return self._allow(share, share.allowance.calls, share.allowance.rate_per_s, now_s)
         is_needed = not is_confirmed or math.isfinite(self._lease_s)
         if is_needed and now_s - share.sent_s >= ALLOWANCE_RENEWAL_S:
             share.sent_s = now_s
@@ -213,7 +229,9 @@ class CallShares:
 
     def _allow(self, share: _AttemptShare, calls: int, rate: float, now_s: float) -> Allowance:
         delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
-        share.allowance = Allowance(next(self._versions), calls, rate, self._lease_s, delay_s)
+        share.allowance = Allowance(
+            next(self._versions), calls, rate, self._lease_s, delay_s, share.total
+        )
         share.held_calls, share.held_rate = max(share.held_calls, calls), max(share.held_rate, rate)
         share.sent_s = now_s
         return share.allowance

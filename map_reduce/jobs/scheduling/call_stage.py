@@ -7,7 +7,9 @@ from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
+from map_reduce.errors import ConfigError
 from map_reduce.jobs.scheduling.breaker import CircuitBreaker
+from map_reduce.jobs.scheduling.call_budget import CallBudget
 from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.jobs.scheduling.call_tasks import count_streamed_records, divide_among_lanes
 from map_reduce.jobs.scheduling.effects import Allow
@@ -19,6 +21,7 @@ from map_reduce.messages import (
     CallProgress,
     CallStatus,
     CallWork,
+    Failure,
     JobSpec,
     MapOutput,
     MapWork,
@@ -51,6 +54,8 @@ class CallStage:
         self.limits = ledger.stage.calls
         self.shares = CallShares(self.limits, epoch, lease_s, can_change)
         self.breaker = CircuitBreaker(self.limits.concurrency)
+        self.budget = None if self.limits.calls_max is None else CallBudget(self.limits)
+        self._can_change = can_change
         self._spec = spec
         self._epoch = epoch
         self._ledger = ledger
@@ -83,18 +88,38 @@ class CallStage:
         if self.limits.concurrency and not self.has_short_tasks:
             divide_among_lanes(self._ledger, max(1, self._lanes))
 
-    def take_over(self, now_s: float) -> None:
+    def take_over(self, calls_reserved: int, now_s: float) -> None:
         """Continue with the adopted attempts and the committed tasks of another master."""
         self._is_taken_over = True
         self.shares.take_over([*self._attempts], now_s)
+        if self.budget is not None:
+            self.budget.take_over(calls_reserved, [*self._attempts])
         for counts in map(self._ledger.counts_of, self._ledger.map_tasks()):
             self._started += counts.calls_started
             self._retried += counts.calls_retried
+
+    def verdict(self) -> Failure | None:
+        """Return the job's failure, if its calls cannot go on."""
+        if self.budget is None:
+            return self.breaker.verdict()
+        if not self._can_change:
+            return Failure(
+                ConfigError.__name__,
+                f"{self.limits.step}: calls_max does not work on Dask, Ray, Spark or an executor, "
+                "which can repeat a task by themselves; use ServerInterface() or a ring",
+            )
+        return self.breaker.verdict() or self.budget.verdict()
+
+    def plan_reservation(self) -> int | None:
+        """Return the calls that the job's record should reserve, if it needs a higher number."""
+        return None if self.budget is None else self.budget.plan_reservation(max(1, self._lanes))
 
     def count_startable(self, tasks: int) -> int:
         """How many of so many waiting tasks should begin, if there are shares for them."""
         if not (tasks and self.shares.is_limited):
             return tasks
+        if self.budget is not None and not self.budget.is_ready:
+            return 0
         nodes = self._nodes.with_room(readers_only=False, queueing=False)
         free_slots = sum(-node.queued for node in nodes)
         return max(0, min(tasks, free_slots, self._lanes - len(self._attempts)))
@@ -102,7 +127,8 @@ class CallStage:
     def begin(self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float) -> Work:
         """Return the work of a new attempt with its share, as one of so many that begin now."""
         assert isinstance(work, MapWork)
-        allowance = self.shares.begin(id_, openings, now_s)
+        total = None if self.budget is None else self.budget.begin(id_, openings)
+        allowance = self.shares.begin(id_, openings, now_s, total)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
         calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
@@ -114,7 +140,11 @@ class CallStage:
         self.breaker.note(attempt.id, status.streak, now_s)
         known = self._statuses.get(attempt.id, status)
         self._statuses[attempt.id] = status if status.started >= known.started else known
-        if (allowance := self.shares.note(attempt.id, status, now_s)) is not None:
+        total = None
+        if self.budget is not None:
+            is_current = self.shares.is_current(attempt.id, status)
+            total = self.budget.note(attempt.id, status, is_current=is_current)
+        if (allowance := self.shares.note(attempt.id, status, now_s, total)) is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
     def note_output(self, attempt: Attempt, output: MapOutput, now_s: float) -> None:
@@ -127,10 +157,17 @@ class CallStage:
         if output.streak is not None:
             self.breaker.note(attempt.id, output.streak, now_s)
 
+    def settle(self, attempt: Attempt, started: int | None) -> None:
+        """Note how many calls an attempt that is over has begun, if that is known."""
+        if self.budget is not None and started is not None:
+            self.budget.settle(attempt.id, started)
+
     def end(self, attempt: Attempt, now_s: float, *, may_run: bool) -> None:
         """Forget an attempt. ``may_run``: it is not known to have ended."""
         self._statuses.pop(attempt.id, None)
         self.breaker.forget(attempt.id)
+        if self.budget is not None:
+            self.budget.forget(attempt.id)
         self.shares.end(attempt.id, now_s, may_run=may_run)
 
     def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:

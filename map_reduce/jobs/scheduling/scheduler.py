@@ -63,7 +63,8 @@ The rules:
     process counts for little, so it does not take all other nodes for dead.
 11. **Limit calls.** In a stage whose function has a concurrency, a rate or retries, an attempt only
     starts with a share of these limits (``call_stage.py``), and is never backed up or moved. If
-    all calls fail, the job fails (``breaker.py``).
+    all calls fail, the job fails (``breaker.py``). Calls under a ``calls_max`` are reserved in the
+    job's record before an attempt gets them (``call_budget.py``).
 12. **Stream.** If a client reads the last stage while it runs, its parts are listed as soon as they
     cannot change (``streaming.py``). Its tasks begin in the order of the input. A failed task ends
     the job only when all records before the failed one are mapped, as it would in a loop. The
@@ -318,7 +319,7 @@ class JobScheduler:
                 self._on_tick()
             case Cancel():
                 self._fail(job_failures.cancelled(event.reason), JobPhase.CANCELLED)
-        if self.calls is not None and (failure := self.calls.breaker.verdict()) is not None:
+        if self.calls is not None and (failure := self.calls.verdict()) is not None:
             self._fail(failure)
         if self.ending is None:
             # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
@@ -333,6 +334,8 @@ class JobScheduler:
                 )
             if self.calls is not None and isinstance(event, Tick | AttemptEnded | GivenBack):
                 self._effects += self.calls.rebalance(self._waiting_tasks, self._now_s)
+            if self.calls is not None and (calls := self.calls.plan_reservation()) is not None:
+                self.commits.reserve(calls)
             if self._now_s >= self.timeline.next_mark_s:
                 self._mark()
         self._commit()
@@ -356,7 +359,12 @@ class JobScheduler:
         """The cost of the committed tasks. Takes time in proportion to their number."""
         if self._input_figures is None:
             self._input_figures = InputFigures.of(self.spec)
-        return compute_figures(self._input_figures, self.spec.partitions, self.ledger, self.nodes)
+        figures = compute_figures(
+            self._input_figures, self.spec.partitions, self.ledger, self.nodes
+        )
+        if self.calls is None or self.calls.budget is None:
+            return figures
+        return replace(figures, calls_charged=self.calls.budget.charged)
 
     def _mark(self) -> None:
         ledger, progress = self.ledger, self._progress
@@ -407,7 +415,7 @@ class JobScheduler:
             for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)
             if self.calls is not None:
-                self.calls.take_over(self._now_s)
+                self.calls.take_over(event.written.calls_reserved, self._now_s)
                 self.calls.divide_tasks()
             for member, holding in event.holdings.items():
                 self._note_restored(member, holding.restored)
@@ -487,6 +495,8 @@ class JobScheduler:
         batch = self.commits.written(number)
         if batch is not None and self.stream is not None:
             self.stream.end_batch()
+        if batch is not None and batch.calls_reserved and self.calls and self.calls.budget:
+            self.calls.budget.reserved = batch.calls_reserved
         if batch is None or batch.ending is None:
             return
         self._effects.append(Finish(batch.ending))
@@ -664,6 +674,8 @@ class JobScheduler:
         if attempt is None:
             return
         node = attempt.node
+        if self.calls is not None and event.busy:
+            self.calls.settle(attempt, 0)
         self._drop(attempt, stop=not event.busy, kind="", is_over=event.busy)
         if event.busy:
             attempt.task.withdrawn += 1
@@ -691,6 +703,8 @@ class JobScheduler:
             return
         if self.calls is not None and isinstance(outcome, MapOutput):
             self.calls.note_output(attempt, outcome, self._now_s)
+        elif self.calls is not None and isinstance(outcome, Failed):
+            self.calls.settle(attempt, outcome.calls_started)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)

@@ -246,7 +246,9 @@ class WorkerProcess:
         calls = run.order.work.calls if isinstance(run.order.work, MapWork) else None
         if calls is not None and isinstance(outcome, Failed):
             status = tracker.call_status()
-            outcome = msgspec.structs.replace(outcome, calls_started=status.started if status else 0)
+            outcome = msgspec.structs.replace(
+                outcome, calls_started=status.started if status else 0
+            )
         concurrency = 0 if calls is None else calls.limits.concurrency
         recycle = (
             _flush() or leftovers.reason_to_recycle(concurrency) or self._reason_to_recycle(outcome)
