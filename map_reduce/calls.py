@@ -38,7 +38,8 @@ class Retry(msgspec.Struct, frozen=True):
     Args:
         attempts: the most calls for one record, the first one included.
         on: the exceptions that are worth another call: a class, a tuple of classes, or a function
-            that takes the exception and returns True or False.
+            that takes the exception and returns True or False. By default all are, except those
+            with ``x-should-retry: false``, or a status 4xx other than 408, 409, 425 and 429.
         backoff_s: the wait before the second call. Each further one is twice as long, and all vary
             by a quarter. An exception with ``Retry-After`` gets at least the wait that it names.
         backoff_s_max: the longest wait, even if an exception names a longer one.
@@ -48,7 +49,7 @@ class Retry(msgspec.Struct, frozen=True):
     """
 
     attempts: int = 3
-    on: ErrorTypes | Callable[[Any], object] = Exception
+    on: ErrorTypes | Callable[[Any], object] | None = None
     backoff_s: float = 0.5
     backoff_s_max: float = 60.0
 
@@ -58,7 +59,8 @@ class Retry(msgspec.Struct, frozen=True):
                 f"Retry(attempts={shown(self.attempts)}): it is the number of calls for one "
                 "record, at least 1"
             )
-        if not _are_error_types(self.on) and (isinstance(self.on, type) or not callable(self.on)):
+        is_function = callable(self.on) and not isinstance(self.on, type)
+        if not (self.on is None or is_function or _are_error_types(self.on)):
             raise ConfigError(
                 f"Retry(on={shown(self.on)}): give a class of exceptions, a tuple of them, or a "
                 "function that takes an exception"
@@ -71,6 +73,10 @@ class Retry(msgspec.Struct, frozen=True):
     def covers(self, error: BaseException) -> bool:
         """Whether this error is worth another call."""
         on: Any = self.on
+        if on is None:
+            from map_reduce.util.retry_after import is_lasting  # late: it imports ``email``
+
+            return isinstance(error, Exception) and not is_lasting(error)
         return isinstance(error, on) if _are_error_types(on) else bool(on(error))
 
 
@@ -89,6 +95,7 @@ class CallPolicy(msgspec.Struct, frozen=True):
         dedupe: whether equal items are called once.
         calls_max: the most calls that begin in a run; None: no limit.
         calls_spent: how many of these earlier jobs of the run have used.
+        per_item: whether a batch has one result for each item, which belongs to that item alone.
     """
 
     concurrency: int = 0
@@ -98,6 +105,7 @@ class CallPolicy(msgspec.Struct, frozen=True):
     dedupe: bool = False
     calls_max: int | None = None
     calls_spent: int = 0
+    per_item: bool = False
 
 
 def choose_policy(

@@ -63,3 +63,8 @@ def journal_records(name: str) -> tuple[int, int]:
     """The numbers ``first`` and ``last`` in a :func:`journal_name`."""
     first, last, _ = name.split("-")
     return int(first), int(last)
+
+
+def is_journal_of_0_3(name: str) -> bool:
+    """Whether version 0.3 wrote a journal: its ``unique`` has 12 digits, and not 16."""
+    return len(name.rpartition("-")[2]) == 12

@@ -48,6 +48,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
         calls: set if its first operation has a concurrency, a rate or retries. It then has one
             input, the output of an earlier stage, and shuffles nothing.
         joined_bytes: small parts of an earlier stage are joined into splits of up to this size.
+            With a cache, that holds only if its tasks are never divided.
         reduces_quickly: whether its reduce calls no function of the user, so that few bytes need
             only few tasks.
     """

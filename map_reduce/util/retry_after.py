@@ -1,4 +1,4 @@
-"""Reads how long a web server wants its client to wait."""
+"""Reads from the exception of an HTTP client whether, and when, to ask the server again."""
 
 from __future__ import annotations
 
@@ -7,19 +7,45 @@ import time
 from datetime import timezone
 from email.utils import parsedate_to_datetime
 
+_PASSING_STATUSES = (408, 409, 425, 429)
+
+
+def is_lasting(error: BaseException) -> bool:
+    """Whether a server has said that the same request would fail again."""
+    advice = str(_read_header(error, "X-Should-Retry")).lower()
+    if advice in ("true", "false"):
+        return advice == "false"
+    status = read_http_status(error)
+    return status is not None and 400 <= status < 500 and status not in _PASSING_STATUSES
+
+
+def read_http_status(error: BaseException) -> int | None:
+    """Return the status in an exception of an HTTP client; None for other exceptions."""
+    for holder in (error, getattr(error, "response", None)):
+        for name in ("status_code", "status"):
+            if isinstance(status := getattr(holder, name, None), int):
+                return status
+    return None
+
 
 def read_retry_after_s(error: BaseException) -> float:
     """Return the wait that an exception names; 0 if it names none.
 
-    It can have an attribute ``retry_after``, or the header ``Retry-After``: itself, as those of
-    urllib and aiohttp do, or in its ``response``, as those of requests and httpx do.
+    It can have an attribute ``retry_after``, or a header. ``Retry-After`` has only whole seconds,
+    so ``Retry-After-Ms`` comes first.
     """
-    named = [getattr(error, "retry_after", None)]
+    exact_s = _to_seconds(_read_header(error, "Retry-After-Ms")) / 1000
+    header_s = exact_s or _to_seconds(_read_header(error, "Retry-After"))
+    return max(header_s, _to_seconds(getattr(error, "retry_after", None)))
+
+
+def _read_header(error: BaseException, name: str) -> object:
+    """The exceptions of urllib and aiohttp have headers. Those of others have a ``response``."""
     for holder in (error, getattr(error, "response", None)):
-        if hasattr(headers := getattr(holder, "headers", None), "get"):
-            assert headers is not None
-            named += headers.get("Retry-After"), headers.get("retry-after")
-    return max(map(_to_seconds, named))
+        get = getattr(getattr(holder, "headers", None), "get", None)
+        if get is not None and (value := get(name) or get(name.lower())):
+            return value
+    return None
 
 
 def _to_seconds(value: object) -> float:

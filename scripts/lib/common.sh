@@ -257,7 +257,7 @@ prepare() {
             ci)
                 all='core certs test dev browser docs dask ci'
                 install_package requirements-dev.txt "and what checks it" \
-                    --editable '.[test,dev,browser,docs,dask,joblib-test]'
+                    --editable '.[test,dev,browser,docs,dask,joblib-test,clients-test]'
                 ;;
         esac
         for has in $all; do

@@ -401,7 +401,18 @@ class Actions(Generic[T_co]):
         last = self._with_fewer_columns(last, step, shows_items=shows_items)
         last = self._with_places(last, shows_order=shows_items)
         planned = plan_pipeline(last, step, output, *operations, is_cached=is_cached)
+        planned = self._with_old_batches(planned)
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
+
+    def _with_old_batches(self, planned: Planned) -> Planned:
+        cache = self._options.caching
+        if cache is None or not any(stage.recuts_batches for stage in planned.plan.stages):
+            return planned
+        from map_reduce.client.cache.old_batches import keep_old_batches
+
+        self._runner.session.check_usable()
+        store = self._runner.session.cache
+        return planned._replace(plan=keep_old_batches(planned.plan, store, cache))
 
     def _with_earlier_runs(self, last: steps.Step, *, runs: bool = True) -> steps.Step:
         if not _has_limit_or_persist(last):
@@ -468,7 +479,7 @@ class Actions(Generic[T_co]):
             last = self._with_fewer_columns(last, action, shows_items=True)
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
-            handle = self._start(planned)
+            handle = self._start(self._with_old_batches(planned))
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
             text_traps.check_best(best, as_written(key), where)  # each task can have had too few

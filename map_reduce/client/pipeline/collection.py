@@ -17,7 +17,7 @@ from typing import Any, Literal, Protocol, TypeVar, get_args, overload
 from msgspec.structs import replace
 
 from map_reduce import maps, reducers
-from map_reduce.calls import Retry
+from map_reduce.calls import CallPolicy, Retry
 from map_reduce.client.inputs.describe import list_inputs
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.actions import Actions, Columns, KeyOf
@@ -263,6 +263,7 @@ class Pipeline(Actions[T_co]):
         size: int | None = None,
         *,
         format: None = None,
+        per_item: bool = False,
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
@@ -278,6 +279,7 @@ class Pipeline(Actions[T_co]):
         size: int | None = None,
         *,
         format: None = None,
+        per_item: bool = False,
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
@@ -293,6 +295,7 @@ class Pipeline(Actions[T_co]):
         size: int | None = None,
         *,
         format: plan.FrameFormat,
+        per_item: bool = False,
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
@@ -307,6 +310,7 @@ class Pipeline(Actions[T_co]):
         size: int | None = None,
         *,
         format: plan.FrameFormat | None = None,
+        per_item: bool = False,
         concurrency: int | None = None,
         rate: str | None = None,
         retry: Retry | int | None = None,
@@ -327,17 +331,24 @@ class Pipeline(Actions[T_co]):
         records in batches of one, to find it.
 
         With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
-        that fails, the whole batch is one bad record.
+        that fails, the whole batch is one bad record. With the cache, such batches end where their
+        content says, so most are shorter than ``size``, and an edit costs only a few calls.
 
         Args:
             size: the items of a batch; by default 1,000 for a list, and 10,000 for a frame.
             format: "pandas", "polars" or "arrow": the function gets a ``DataFrame`` or a
                 :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
+            per_item: says that the function returns one result for each item, in order, and that
+                no result depends on other items. With the cache, it then gets only new items.
         """
         name = name_call("map_batches", function)
         policy = choose_step_policy(
             "map_batches", function, concurrency, rate, retry, version, dedupe, calls_max
         )
+        if not isinstance(per_item, bool):
+            raise ConfigError(f"per_item is {shown(per_item)}; it can be True or False")
+        if per_item:
+            policy = replace(policy or CallPolicy(), per_item=True)
         if size is None:
             size = LIST_ITEMS if format is None else FRAME_ROWS
         size = check_count("the size of map_batches", size, 1)

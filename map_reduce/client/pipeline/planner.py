@@ -174,7 +174,13 @@ class _Planner(StageBuilder):
         """Return the output of one stage, with an item for each call."""
         if call.batch_size:
             batches = self.add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))
-            return self.store(batches._replace(names=(*flow.names, f"batches for {step.name}")))
+            names = (*flow.names, f"batches for {step.name}")
+            stored = self.store(batches._replace(names=names))
+            if not self.is_cached or call.batch_size == 1:
+                return stored
+            helper = steps.Step(steps.HELPER, step.place, ())
+            recut = self.add(stored, helper, plan.RecutBatches(call.batch_size))
+            return self.add_stage(recut._replace(names=names[-1:]), plan.StoreItems())
         stage = flow.feeds[0].input.stage
         if stage and flow.feeds == (Feed(StageInput(stage)),):
             return flow

@@ -24,6 +24,7 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import record_origin
+from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import ManagedFunction
@@ -172,8 +173,11 @@ class AttemptCalls:
                     yield self._create_call(number, origin, batch.values[index])
 
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
-        call = RecordCall(number, origin, without_place(record))
+        kind = BatchCall if self._managed.per_item else RecordCall
+        call = kind(number, origin, without_place(record))
         if (seeder := self._managed.seeder) is not None:
+            if isinstance(call, BatchCall):
+                call.job_seed = seeder.seed
             call.seed = seeder.name_call(record.place)
             if self._calls.limits.concurrency <= 1:
                 call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)

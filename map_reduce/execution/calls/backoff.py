@@ -17,12 +17,3 @@ def choose_wait_s(retry: Retry, failures: int, error: BaseException) -> float:
     grown_s = min(retry.backoff_s * 2.0 ** min(failures - 1, 64), retry.backoff_s_max)
     varied_s = grown_s * _random.uniform(1 - JITTER, 1 + JITTER)
     return min(max(varied_s, read_retry_after_s(error)), retry.backoff_s_max)
-
-
-def read_http_status(error: BaseException) -> int | None:
-    """Return the status in an exception of an HTTP client; None for other exceptions."""
-    for holder in (error, getattr(error, "response", None)):
-        for name in ("status_code", "status"):
-            if isinstance(status := getattr(holder, name, None), int):
-                return status
-    return None

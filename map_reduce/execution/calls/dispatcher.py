@@ -181,6 +181,8 @@ class Dispatcher:
         self.wake()
 
     def _deliver(self, call: RecordCall) -> None:
+        for row in call.to_rows():
+            self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_about_the_job(call.error)):
             self._is_admitting = False
         self._buffer.put(call)
@@ -207,12 +209,10 @@ class Dispatcher:
                 )
             finally:
                 self._in_flight -= 1
-            call.result, call.error = returned
+            call.conclude(*returned)
             if call.error is None or (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
             await asyncio.sleep(wait_s)
-        if (row := call.to_row()) is not None:
-            self._journal.add(row)
         self._deliver(call)
 
     async def _await_turn(self) -> None:

@@ -20,6 +20,7 @@ class ManagedFunction:
 
     Args:
         spreads: whether each record is a tuple of the function's arguments.
+        per_item: whether each record is a batch, with one result for each of its items.
         seeder: seeds the calls, if the job has a seed.
     """
 
@@ -29,11 +30,13 @@ class ManagedFunction:
         retry: Retry | None,
         *,
         spreads: bool = False,
+        per_item: bool = False,
         seeder: Seeder | None = None,
     ) -> None:
         self.function = function
         self.retry = retry
         self.spreads = spreads
+        self.per_item = per_item
         self.seeder = seeder
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs
 

@@ -71,7 +71,7 @@ class JournalWriter:
         if rows:
             self._path.write_bytes(msgspec.msgpack.encode(_JournalFile(self._tokens, rows)))
             numbers = [row.number for row in rows]
-            name = journal_name(min(numbers), max(numbers) + 1, os.urandom(6).hex())
+            name = journal_name(min(numbers), max(numbers) + 1, os.urandom(8).hex())
             self._hand_over(name, self._path)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from map_reduce.calls import Retry
-from map_reduce.execution.calls.backoff import read_http_status
+from map_reduce.util.retry_after import read_http_status
 
 _ABOUT_THE_RECORD = (400, 404, 410, 413, 422)
 

@@ -35,6 +35,7 @@ class RecordCall:
         digest: of the record, if the job has a cache.
         needs_origin: whether the function has asked for the record's origin.
         is_cached: whether the outcome is from an earlier run.
+        is_restored: whether it is from any journal.
         seed: decides its random numbers, if the job has a seed.
         set_seeds: seeds the generators for it, if no other call runs beside it.
     """
@@ -49,6 +50,7 @@ class RecordCall:
     printed: Printed = field(default_factory=list)
     needs_origin: bool = False
     is_cached: bool = False
+    is_restored: bool = False
     size_bytes: int = OVERHEAD_BYTES
     seed: str = ""
     set_seeds: Callable[[], None] | None = None
@@ -61,8 +63,14 @@ class RecordCall:
         self.needs_origin = True
         return self.origin
 
-    def to_row(self) -> JournalRow | None:
-        """Return the outcome for the journal; None if it is not final, or does not pickle."""
+    def conclude(self, result: Any, error: BaseException | None) -> None:
+        """Take what a call has returned or raised."""
+        self.result, self.error = result, error
+
+    def to_rows(self) -> list[JournalRow]:
+        """Return the outcome for the journal, if it is new and final, and pickles."""
+        if self.is_restored:
+            return []
         if self.error is None:
             pickled = _pickle_result(self.result)
         else:
@@ -70,10 +78,10 @@ class RecordCall:
         printed = [(name, text.encode("utf-8", "surrogatepass")) for name, text in self.printed]
         self.size_bytes += len(pickled) + sum(len(text) for _, text in printed)
         if not pickled:
-            return None
+            return []
         pickled = conceal(pickled, known_secrets())
         identity = self.number, self.digest, self.origin_digest, self.needs_origin
-        return JournalRow(*identity, self.error is not None, pickled, self.counters, printed)
+        return [JournalRow(*identity, self.error is not None, pickled, self.counters, printed)]
 
     def restore(self, row: JournalRow, *, is_cached: bool) -> bool:
         """Take the outcome from a journal. Returns False if it does not unpickle."""
@@ -83,7 +91,8 @@ class RecordCall:
             log.info("the stored outcome of a call does not unpickle: %r", error)
             return False
         self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
-        self.counters, self.is_cached = row.counters, is_cached
+        self.counters, self.is_cached, self.is_restored = row.counters, is_cached, True
+        self.needs_origin = row.needs_origin
         self.size_bytes += len(row.pickled)
         if not is_cached:  # the node leaves out the lines that an earlier attempt has shown
             self.printed = [

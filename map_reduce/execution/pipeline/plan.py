@@ -41,6 +41,9 @@ UNLABELLED = StepLabel(-1, "")
 JOINED_BYTES = 128 << 10
 """A task for fewer stored bytes costs more than their items do. Slow tasks are divided again."""
 
+RECUT_BYTES = 64 << 20
+"""The most stored bytes for a task of :class:`RecutBatches`."""
+
 
 class ItemOperation(msgspec.Struct, frozen=True, kw_only=True):
     """Something that is done with each item. The planner gives it the label of its step."""
@@ -96,6 +99,13 @@ class KeepFrames(ItemOperation, frozen=True):
 def keep_batch(batch: list[Any]) -> list[list[Any]]:
     """Makes one item of a batch, for a :class:`CallItems`."""
     return [batch]
+
+
+class RecutBatches(ItemOperation, frozen=True):
+    """Moves the borders of stored batches to places that depend on content. It is the only
+    operation of its stage, and a stage of calls follows."""
+
+    size: int
 
 
 class CallItems(ItemOperation, frozen=True):
@@ -420,12 +430,19 @@ class PlannedStage(msgspec.Struct, frozen=True):
         """Its operation, if it is a stage of managed calls."""
         return next((op for op in self.feeds[0].operations if isinstance(op, CallItems)), None)
 
+    @property
+    def recuts_batches(self) -> bool:
+        return any(isinstance(operation, RecutBatches) for operation in self.operations)
+
     def for_nodes(self) -> Stage:
         """Describe the stage without its functions, as the job's master needs it."""
         output = self.output
         samples: tuple[int, ...] = ()
         if isinstance(output, SortGroups | JoinGroups):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
+        if self.recuts_batches:  # each end of a task is a border that an edit can move
+            inputs = (self.feeds[0].input,)
+            return Stage(self.name, inputs, records_at_a_time=0, joined_bytes=RECUT_BYTES)
         stores = output if isinstance(output, StoreItems) else StoreItems()
         call = self.call
         is_quick = isinstance(output, Shuffle) and not output.calls_functions

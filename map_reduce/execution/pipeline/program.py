@@ -122,7 +122,9 @@ class _StageProgram:
         self._managed = None
         if call is not None:
             seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
-            self._managed = ManagedFunction(call.function, call.policy.retry, seeder=seeder)
+            self._managed = ManagedFunction(
+                call.function, call.policy.retry, per_item=call.policy.per_item, seeder=seeder
+            )
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
@@ -282,6 +284,10 @@ class _StageProgram:
                 chain = _choose_batching(operation)(function, size, label, chain)
                 if cannot_fail and not has_batches:
                     chain = fusion.all_or_none(chain)
+            elif isinstance(operation, plan.RecutBatches):
+                from map_reduce.execution.pipeline.batch_borders import cut_by_content
+
+                chain = cut_by_content(operation.size, label, chain)
             elif isinstance(operation, plan.KeepFrames):
                 chain = chain._replace(frame=chain.one)
             elif isinstance(operation, plan.ProbeBroadcast):

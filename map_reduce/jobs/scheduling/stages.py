@@ -245,7 +245,8 @@ class StageSequence:
                 from map_reduce.jobs.scheduling import call_tasks, joined_splits
 
                 return tuple(joined_splits.join_splits(splits, call_tasks.JOINED_BYTES_MAX))
-            if stage.joined_bytes and self._spec.cache is None and len(splits) > 1:
+            keeps_parts = self._spec.cache is not None and stage.records_at_a_time
+            if stage.joined_bytes and not keeps_parts and len(splits) > 1:
                 from map_reduce.jobs.scheduling import joined_splits
 
                 return tuple(joined_splits.join_splits(splits, stage.joined_bytes))

@@ -1,0 +1,83 @@
+"""Defines the call for a batch whose items each have one result, which the cache keeps singly."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from map_reduce.execution.calls.journal import JournalRow
+from map_reduce.execution.calls.outcomes import RecordCall
+
+
+@dataclass(eq=False)
+class BatchCall(RecordCall):
+    """A batch of ``map_batches(per_item=True)``. Its function gets only the missing items.
+
+    Attributes:
+        job_seed: stands for ``seed`` in the digests of items, since that depends on the batch.
+        parts: one for each item.
+        missing: the parts that no journal has.
+    """
+
+    job_seed: int | None = None
+    parts: list[RecordCall] = field(init=False)
+    missing: list[RecordCall] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.parts = self.missing = [RecordCall(self.number, self.origin, one) for one in self.item]
+
+    def ask_for(self, missing: list[RecordCall]) -> bool:
+        """Leave all other parts out of the call. Returns whether no call is needed."""
+        self.missing, self.item = missing, [part.item for part in missing]
+        if not missing:
+            self.conclude([], None)
+            self.is_cached = all(part.is_cached for part in self.parts)
+        return not missing
+
+    def split_result(self, whole: RecordCall) -> bool:
+        """Take the result that a run without ``per_item`` has stored. Returns whether it fits."""
+        self.counters, self.needs_origin = whole.counters, whole.needs_origin
+        self.conclude(whole.result, None)
+        self.is_cached, self.error = self.error is None, None
+        return self.is_cached
+
+    def conclude(self, result: Any, error: BaseException | None) -> None:
+        self.result, self.error = None, error
+        if error is not None:
+            return
+        try:
+            results = self._list_results(result)
+        except Exception as wrong:  # noqa: BLE001  it is the outcome of the batch
+            self.error = wrong
+            return
+        for index, (part, own) in enumerate(zip(self.missing, results, strict=True)):
+            if part.is_restored:
+                continue
+            part.result, part.needs_origin = own, self.needs_origin
+            part.counters = {  # equal shares, which add up to the amount
+                name: (amount + index) // len(results) for name, amount in self.counters.items()
+            }
+        self.result, self.counters = [part.result for part in self.parts], {}
+        for part in self.parts:
+            for name, amount in part.counters.items():
+                self.counters[name] = self.counters.get(name, 0) + amount
+
+    def _list_results(self, result: Any) -> list[Any]:
+        from map_reduce.execution.pipeline.fusion import iterate_results  # late: not for jobs
+
+        results = list(iterate_results(result))
+        if len(results) != len(self.missing):
+            raise ValueError(
+                f"the function got {len(self.missing):,} items and returned {len(results):,}. With "
+                "per_item=True it must return one result for each item, in the same order"
+            )
+        return results
+
+    def to_rows(self) -> list[JournalRow]:
+        if self.error is not None or not self.digest:  # no cache will keep it
+            return super().to_rows()
+        if self.missing:  # one row is enough to show them
+            self.missing[0].printed = self.printed
+        rows = [row for part in self.missing for row in part.to_rows()]
+        self.size_bytes += sum(part.size_bytes for part in self.parts)
+        return rows

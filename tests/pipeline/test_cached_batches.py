@@ -1,0 +1,84 @@
+"""What ``map_batches`` with managed calls pays for, if it has a cache."""
+
+import json
+
+import pytest
+
+from map_reduce import Options, counter
+from map_reduce.errors import ConfigError, MapError
+
+pytestmark = pytest.mark.long
+
+TEXTS = [f"review {number}" for number in range(600)]
+EDITED = ["new 1", *TEXTS[:300], "new 2", *TEXTS[300:500], *TEXTS[501:]]
+
+
+@pytest.fixture
+def embed(read, tmp_path):
+    """Runs a step on texts, checks its results, and returns the batches that were sent."""
+    log, path = tmp_path / "sent", tmp_path / "texts.txt"
+
+    def upper(batch):
+        with open(log, "a") as file:
+            file.write(json.dumps(batch) + "\n")
+        counter("texts").add(len(batch))
+        return [text.upper() for text in batch]
+
+    def run(texts, *, as_file=False, cache=True, seed=None, **arguments):
+        log.write_text("")
+        path.write_text("".join(f"{text}\n" for text in texts))
+        items = read(path if as_file else texts, options=Options(cache=cache, seed=seed))
+        job = items.map_batches(upper, 10, **arguments).start()
+        assert list(job.result()) == [text.upper() for text in texts]
+        assert job.counters["texts"] == len(texts)
+        return [json.loads(line) for line in log.read_text().splitlines()]
+
+    return run
+
+
+@pytest.mark.parametrize("as_file", [False, True])
+def test_an_edit_costs_a_few_batches(embed, as_file):
+    sizes = sorted(map(len, embed(TEXTS, as_file=as_file, concurrency=4)))
+    assert 5 <= sizes[1] <= sizes[-1] <= 10
+    assert 3 <= len(embed(EDITED, as_file=as_file, concurrency=4)) <= 12
+
+
+def test_batches_are_full_without_a_cache(embed):
+    assert {*map(len, embed(TEXTS, cache=False, per_item=True))} == {10}
+
+
+@pytest.mark.parametrize("arguments", [{}, {"concurrency": 4, "seed": 1}], ids=["plain", "seed"])
+def test_only_new_items_are_sent(embed, arguments):
+    embed(TEXTS, per_item=True, **arguments)
+    assert sorted(embed(EDITED[::-1], per_item=True, **arguments)) == [["new 1"], ["new 2"]]
+
+
+def test_stored_batches_serve_single_items(embed):
+    embed(TEXTS, concurrency=4)
+    assert embed(TEXTS, per_item=True) == []
+    assert embed(TEXTS[::-3], per_item=True) == []
+
+
+def test_the_rows_of_frames_are_single_results(read, calls):
+    pytest.importorskip("pandas")
+    double = calls.noting("double", lambda frame: frame.assign(twice=2 * frame["n"]))
+    for numbers in ([1, 2, 3], [3, 1]):
+        rows = read([{"n": n} for n in numbers], options=Options(cache=True))
+        doubled = rows.map_batches(double, format="pandas", per_item=True)
+        assert doubled.collect() == [{"n": n, "twice": 2 * n} for n in numbers]
+    assert calls.count("double") == 1
+
+
+def test_take_calls_one_batch(read, calls):
+    steps = read(TEXTS, options=Options(cache=True)).map_batches(calls.noting("ask"), 10, retry=2)
+    assert steps.take(3) == TEXTS[:3]
+    assert calls.count("ask") == 1
+
+
+def test_a_wrong_number_of_results_is_retried_and_then_an_error(read, calls):
+    short = calls.noting("short", lambda batch: batch[1:])
+    with pytest.raises(MapError, match=r"got 3 items and returned 2.*\n.*map_batches\(noted\)"):
+        read([1, 2, 3]).map_batches(short, per_item=True, retry=2).start().result()
+    assert calls.count("short") == 2
+    with pytest.raises(ConfigError, match="per_item is 'yes'"):
+        read([1]).map_batches(short, per_item="yes")
