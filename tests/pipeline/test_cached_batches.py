@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from releases import THIRD, Versions
 
 from map_reduce import Options, counter
 from map_reduce.errors import ConfigError, MapError
@@ -82,3 +83,26 @@ def test_a_wrong_number_of_results_is_retried_and_then_an_error(read, calls):
     assert calls.count("short") == 2
     with pytest.raises(ConfigError, match="per_item is 'yes'"):
         read([1]).map_batches(short, per_item="yes")
+
+
+COUNT_SENT = """
+import sys
+from map_reduce import Options, ServerInterface
+
+def measure(batch):
+    with open("sent", "a") as file:
+        file.write("x" * len(batch))
+    return [len(text) for text in batch]
+
+with ServerInterface(slots=1, quiet=True) as server:
+    texts = server.read([f"review {n}" for n in range(100)], options=Options(cache=True))
+    for arguments in ({}, *({name: True} for name in sys.argv[1:])):
+        texts.map_batches(measure, 10, concurrency=2, **arguments).collect()
+print(len(open("sent").read()))
+"""
+
+
+def test_batches_of_the_last_release_are_not_paid_again(tmp_path):
+    versions = Versions(tmp_path)
+    assert versions.script(THIRD, COUNT_SENT) == "100"
+    assert versions.script(None, COUNT_SENT, "per_item") == "100"

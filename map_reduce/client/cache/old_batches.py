@@ -8,23 +8,24 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from map_reduce.cache.store import CacheStore
-from map_reduce.client.cache.calls import describe_calls
-from map_reduce.execution.pipeline import plan
-from map_reduce.job import Cache
+from map_reduce.client.cache.reuse import PipelineCache
+from map_reduce.execution.pipeline.plan import Feed, PipelinePlan
+from map_reduce.job import Options
 from map_reduce.messages.entry_names import is_journal_of_0_3
+from map_reduce.session.cluster import Session
 
 
-def keep_old_batches(
-    pipeline: plan.PipelinePlan, store: CacheStore, cache: Cache
-) -> plan.PipelinePlan:
+def keep_old_batches(session: Session, pipeline: PipelinePlan, options: Options) -> PipelinePlan:
     """Return the plan, in which the batches for such functions are not cut again."""
+    session.check_usable()
     stages = list(pipeline.stages)
-    for index, stage in enumerate(stages):
-        if stage.recuts_batches:
-            call = stages[index + 1].call
-            assert call is not None
-            key = describe_calls(0, "", call.function, cache, call.label.number).key
-            if any(is_journal_of_0_3(entry.name) for entry in store.find([key]).get(key, ())):
-                stages[index] = replace(stage, feeds=(plan.Feed(stage.feeds[0].input),))
-    return plan.PipelinePlan(tuple(stages))
+    cache = PipelineCache(session, pipeline, (), (), options, "")
+    keyed = cache.add_call_keys([stage.for_nodes() for stage in stages])
+    for before, stage in enumerate(keyed, -1):
+        if stage.calls is not None and stages[before].recuts_batches:
+            key = stage.calls.cache_key
+            entries = session.cache.find([key]).get(key, ())
+            if any(is_journal_of_0_3(entry.name) for entry in entries):
+                feeds = (Feed(stages[before].feeds[0].input),)
+                stages[before] = replace(stages[before], feeds=feeds)
+    return PipelinePlan(tuple(stages))

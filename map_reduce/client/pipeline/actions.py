@@ -405,14 +405,12 @@ class Actions(Generic[T_co]):
         return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
 
     def _with_old_batches(self, planned: Planned) -> Planned:
-        cache = self._options.caching
-        if cache is None or not any(stage.recuts_batches for stage in planned.plan.stages):
+        if not any(stage.recuts_batches for stage in planned.plan.stages):
             return planned
         from map_reduce.client.cache.old_batches import keep_old_batches
 
-        self._runner.session.check_usable()
-        store = self._runner.session.cache
-        return planned._replace(plan=keep_old_batches(planned.plan, store, cache))
+        kept = keep_old_batches(self._runner.session, planned.plan, self._options)
+        return planned._replace(plan=kept)
 
     def _with_earlier_runs(self, last: steps.Step, *, runs: bool = True) -> steps.Step:
         if not _has_limit_or_persist(last):
