@@ -172,6 +172,8 @@ class _Preview:
                 limit = None if stage.call else given + self._count_missing(number)
                 handle = self._submit(stage, round_, limit)
                 self._tallies[number, index] = handle.id, handle._take_over_left_out()
+                if stage.call is not None:
+                    stage = _after_calls(stage, handle)
                 items = _first_items(handle, limit)
                 yield from items[given:]
                 if (given := len(items)) != limit:
@@ -216,6 +218,7 @@ class _Preview:
         self, stage: PlannedStage, round_: _Round, limit: int | None
     ) -> PipelineHandle[Any]:
         feed, pieces, source, converters = round_
+        feed = feed if stage.call is None else stage.feeds[0]  # it knows the calls so far
         stages: tuple[PlannedStage, ...] = ()
         options = self._options
         if stage.call is None:
@@ -242,6 +245,16 @@ def _guess_needed(stage: PlannedStage, missing: int) -> int:
         ):
             return 1
     return missing
+
+
+def _after_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
+    """Wait for a round of calls, and return its stage with what is left of ``calls_max``."""
+    handle.wait()
+    call, (feed,) = stage.call, stage.feeds
+    assert call is not None
+    policy = replace(call.policy, calls_spent=call.policy.calls_spent + handle._calls_charged)
+    operations = (replace(op, policy=policy) if op is call else op for op in feed.operations)
+    return replace(stage, feeds=(replace(feed, operations=tuple(operations)),))
 
 
 def _first_items(handle: PipelineHandle[Any], count: int | None) -> list[Any]:

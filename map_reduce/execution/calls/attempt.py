@@ -48,7 +48,7 @@ from map_reduce.util.user_warnings import context_for_warnings
 JOURNAL_S = 2.0
 
 JOURNAL_S_SOON = 0.25
-"""After a failure, and for work that ``stores_soon``."""
+"""After a failure."""
 
 TRACED_ATTEMPT = 2
 """If calls run side by side, a crash cannot be traced to one record. So from this attempt on,
@@ -153,10 +153,15 @@ class AttemptCalls:
             self._calls.allowance,
             records=(end or 0) - work.first,
             timeout_s=order.rules.timeout_s,
-            journal_s=JOURNAL_S_SOON if order.careful or work.stores_soon else JOURNAL_S,
+            journal_s=JOURNAL_S_SOON if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )
-        journal = JournalWriter(self._journal_path, self._calls.tokens, self._tracker.on_entry)
+        journal = JournalWriter(
+            self._journal_path,
+            self._calls.tokens,
+            self._tracker.on_entry,
+            self._tracker.open_journal,
+        )
         parts = _state.invoker, _state.pacer, journal, self._buffer
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 

@@ -88,6 +88,7 @@ class Dispatcher:
 
     def status(self) -> CallStatus:
         allowance = self._allowance[0]  # first: the numbers that follow must not be older
+        started = self._started  # so a record that waits is not one of these calls
         admitted = len(self._admitted)
         can_admit = self._is_admitting and not self._buffer.is_closed
         return CallStatus(
@@ -96,7 +97,7 @@ class Dispatcher:
             in_flight=self._in_flight,
             waiting=self._waiting,
             wanted=admitted + (max(0, self._unread) if can_admit else 0),
-            started=self._started,
+            started=started,
             retried=self._retried,
             beats=self.beats,
         )
@@ -200,9 +201,9 @@ class Dispatcher:
             serve_call(call.counters, call.tell_origin)
             if call.set_seeds is not None:
                 call.set_seeds()
+            self._in_flight += 1
             self._started += 1
             self._retried += number > 1
-            self._in_flight += 1
             try:
                 returned = await self._invoker.call(
                     managed.function, arguments, self._rules.timeout_s
@@ -218,9 +219,16 @@ class Dispatcher:
     async def _await_turn(self) -> None:
         self._waiting += 1
         try:
-            await self._pacer.await_turn(lambda: self._allowance)
+            await self._pacer.await_turn(self._usable_allowance)
         finally:
             self._waiting -= 1
+
+    def _usable_allowance(self) -> tuple[Allowance, float]:
+        """Return the allowance and its time. If its total is used up, it permits no call."""
+        allowance, arrived_s = self._allowance
+        if allowance.total is not None and self._started >= allowance.total:
+            return Allowance(rate_per_s=0.0), arrived_s
+        return allowance, arrived_s
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return how long to wait before the next call; None if there is none."""

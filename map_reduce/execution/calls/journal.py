@@ -10,6 +10,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
@@ -18,6 +19,8 @@ from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decode
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.util.secret_values import reveal
+
+_LENGTH_BYTES = 8
 
 
 class JournalRow(msgspec.Struct, frozen=True, array_like=True):
@@ -48,31 +51,78 @@ class _JournalFile(msgspec.Struct, frozen=True, array_like=True):
 class JournalWriter:
     """Collects rows, and hands them to the node as files.
 
+    Until then they are also in the *open* journal, a file that grows with each row. The node takes
+    that if the process is stopped or dies. It has frames: the tokens, and then each row.
+
     Args:
         hand_over: takes the name of a file, and the file.
     """
 
     def __init__(
-        self, path: Path, tokens: ObjectTokens, hand_over: Callable[[str, Path], None]
+        self,
+        path: Path,
+        tokens: ObjectTokens,
+        hand_over: Callable[[str, Path], None],
+        open_path: Path | None = None,
     ) -> None:
         self.size_bytes = 0
         self._path = path
         self._tokens = tokens
         self._hand_over = hand_over
+        self._open_path = open_path
+        self._open: BinaryIO | None = None
         self._rows: list[JournalRow] = []
 
     def add(self, row: JournalRow) -> None:
+        """Add a row. Raises OSError."""
         self._rows.append(row)
         self.size_bytes += len(row.pickled)
+        if self._open is None and self._open_path is not None:
+            self._open = self._open_path.open("wb")
+            self._open.write(_frame(self._tokens))
+        if self._open is not None:
+            self._open.write(_frame(row))
+            self._open.flush()
 
     def flush(self) -> None:
         """Hand over the rows that have come since the last call. Raises OSError."""
         rows, self._rows, self.size_bytes = self._rows, [], 0
         if rows:
-            self._path.write_bytes(msgspec.msgpack.encode(_JournalFile(self._tokens, rows)))
-            numbers = [row.number for row in rows]
-            name = journal_name(min(numbers), max(numbers) + 1, os.urandom(8).hex())
-            self._hand_over(name, self._path)
+            self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
+        if self._open is not None and self._open_path is not None:
+            file, self._open = self._open, None
+            self._open_path.unlink(missing_ok=True)
+            file.close()
+
+
+def close_journal(path: Path) -> str:
+    """Turn an open journal into a usual one. Returns its name; "" if it has no whole row.
+
+    Raises:
+        OSError, msgspec.DecodeError: the file cannot be read or written.
+    """
+    data, frames = memoryview(path.read_bytes()), []
+    while (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")) <= len(data):
+        frames.append(data[_LENGTH_BYTES:end])
+        data = data[end:]
+    if len(frames) < 2:
+        return ""
+    tokens = msgspec.msgpack.decode(frames[0], type=ObjectTokens)
+    rows = [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
+    path.unlink()  # a process that cleans up can still write to it
+    return _write(path, _JournalFile(tokens, rows))
+
+
+def _frame(value: object) -> bytes:
+    data = msgspec.msgpack.encode(value)
+    return len(data).to_bytes(_LENGTH_BYTES, "big") + data
+
+
+def _write(path: Path, journal: _JournalFile) -> str:
+    """Write a journal, and return a new name for it."""
+    path.write_bytes(msgspec.msgpack.encode(journal))
+    numbers = [row.number for row in journal.rows]
+    return journal_name(min(numbers), max(numbers) + 1, os.urandom(8).hex())
 
 
 def keep_reusable_rows(path: Path) -> bool:

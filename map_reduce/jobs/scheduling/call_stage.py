@@ -150,6 +150,7 @@ class CallStage:
     def note_output(self, attempt: Attempt, output: MapOutput, now_s: float) -> None:
         """Count the calls that an attempt has made since its last status."""
         self._count(attempt.id, output.counts.calls_started, output.counts.calls_retried)
+        self.settle(attempt, output.counts.calls_started)
         if output.counts.calls_started:
             self._record_s = output.counts.wall_s / min(
                 output.counts.calls_started, output.counts.records_in or 1
