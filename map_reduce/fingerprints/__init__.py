@@ -19,8 +19,15 @@ result.
 from map_reduce.fingerprints.fingerprint import (
     Fingerprint,
     describe_change,
+    describe_unknown,
     fingerprint_code,
     fingerprint_items,
 )
 
-__all__ = ["Fingerprint", "describe_change", "fingerprint_code", "fingerprint_items"]
+__all__ = [
+    "Fingerprint",
+    "describe_change",
+    "describe_unknown",
+    "fingerprint_code",
+    "fingerprint_items",
+]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from map_reduce.fingerprints.sources import MODULE_PART, digest_modules
 from map_reduce.fingerprints.walk import ROLE_PART, SHARING_PART, UNKNOWN_PART, NameWalk, Walk
 from map_reduce.job import Cache
 from map_reduce.messages.cache import ObjectTokens
+from map_reduce.pickling.ownership import project_folder
 from map_reduce.readers.frames import DataFrameRows
 
 WORK_VERSION = "0.2.0.dev0"
@@ -33,40 +35,59 @@ _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
 
 class Fingerprint(NamedTuple):
     """A digest, the digests of its parts by names for people, and the tokens by which this run's
-    pickles refer to the classes and markers in it."""
+    pickles refer to the classes and markers in it. ``ignored`` has the parts that a version stands
+    for, as far as they can be compared."""
 
     digest: bytes
     parts: Mapping[str, bytes]
     tokens: ObjectTokens
+    ignored: Mapping[str, bytes] = {}
 
 
-def fingerprint_code(functions: Mapping[str, Any], cache: Cache) -> Fingerprint:
+def fingerprint_code(
+    functions: Mapping[str, Any], cache: Cache, *, is_of_step: bool = False
+) -> Fingerprint:
     """Return the fingerprint of all that decides the output of these functions, given by role.
+
+    Args:
+        is_of_step: whether the version is that of one step. It then also stands for the declared
+            files and values, and holds only in this project.
 
     Raises:
         ConfigError: a file that ``cache`` names is missing or cannot be read.
     """
-    parts = declared.digest_files(cache.files)
-    parts["the version of Python"] = digest_literal(PYTHON)
+    parts = {"the version of Python": digest_literal(PYTHON)}
+    dependencies = declared.digest_files(cache.files) | _digest_values(cache.values)
     walk = Walk()
     walk.add_roles(functions)
     process.add_patches(walk)
     code = _complete(walk) | process.digest_settings()  # also with a version, for the tokens
+    if is_of_step:
+        code |= dependencies
+        parts["the project's folder"] = digest_literal(os.path.realpath(project_folder()))
+    else:
+        parts |= dependencies
+    ignored = {}
     if cache.version is None:
         parts |= code
         parts["the version of map-reduce"] = digest_literal(WORK_VERSION)
     else:
-        names = NameWalk()
+        names = NameWalk(with_paths=is_of_step)
         names.add_roles(functions)
         parts |= names.finish()
         parts["the version"] = digest_literal(cache.version)
-    if cache.values is not None:
-        values = Walk()
-        values.add_part(_VALUES_PART, cache.values)
-        value_parts = _complete(values)
-        parts[_VALUES_PART] = _combine(value_parts)
-        parts |= {name: part for name, part in value_parts.items() if UNKNOWN_PART in name}
-    return Fingerprint(_combine(parts), parts, walk.list_tokens())
+        ignored = {name: part for name, part in code.items() if UNKNOWN_PART not in name}
+    return Fingerprint(_combine(parts), parts, walk.list_tokens(), ignored)
+
+
+def _digest_values(values: Any) -> dict[str, bytes]:
+    if values is None:
+        return {}
+    walk = Walk()
+    walk.add_part(_VALUES_PART, values)
+    parts = _complete(walk)
+    unknown = {name: part for name, part in parts.items() if UNKNOWN_PART in name}
+    return {_VALUES_PART: _combine(parts), **unknown}
 
 
 def fingerprint_items(items: Sequence[Any]) -> Fingerprint:
@@ -90,6 +111,12 @@ def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> st
     names = specific or edited or others
     verb = "have" if len(names) > 1 or names == [_VALUES_PART] else "has"
     return f"{_enumerate(names)} {verb} changed" if names else ""
+
+
+def describe_unknown(parts: Mapping[str, bytes]) -> str:
+    """Return which parts differ in every run, and why; "" if none does."""
+    unknown = [name for name in parts if UNKNOWN_PART in name]
+    return _enumerate(unknown) if unknown else ""
 
 
 def _enumerate(names: Sequence[str]) -> str:

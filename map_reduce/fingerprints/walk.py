@@ -352,7 +352,15 @@ class Walk(ValueDigester):
 
 class NameWalk(Walk):
     """Knows the user's functions and classes by their names, and by the values they were made with.
-    This tells jobs apart whose code a version stands for."""
+    This tells jobs apart whose code a version stands for.
+
+    Args:
+        with_paths: whether the paths of the user's files count, and not only the script's name.
+    """
+
+    def __init__(self, *, with_paths: bool = False) -> None:
+        super().__init__()
+        self._with_paths = with_paths
 
     def digest(self, value: Any) -> bytes:
         try:
@@ -372,6 +380,9 @@ class NameWalk(Walk):
             part = self._make_name(name)
             self._todo.append((part, lambda: self._describe_function(value)))
             name = part
+        if self._with_paths and is_user_module(sys.modules.get(module)):
+            file = _namespace_of(module).get("__file__")
+            return name, file and os.path.realpath(file)
         script = _namespace_of(module).get("__file__") if module in MAIN_NAMES else None
         return name, os.path.basename(script or "")
 

@@ -78,7 +78,7 @@ def is_user_file(name: str, file: str) -> bool:
     folder = _import_root(name, path)
     if folder in install_folders():
         return False
-    project, library = _project_folder(), _standard_library()
+    project, library = project_folder(), _standard_library()
     if path.startswith(library):
         # A project can be inside this folder.
         return project.startswith(library) and path.startswith(project)
@@ -110,7 +110,7 @@ def install_folders() -> frozenset[str]:
 
 
 @functools.cache
-def _project_folder() -> str:
+def project_folder() -> str:
     """Return the script's folder or, without a script, the current folder; it ends with a
     separator. A tool of Python, as in ``python -m unittest``, is not the script."""
     main = sys.modules.get("__main__")

@@ -111,7 +111,8 @@ def advice_for_function(sentence: str) -> str:
         advice += (
             f" To {verb.lower()} it only once in each worker process, put this in its place, and "
             f"write {name}() in the function:\n\n"
-            f"    @functools.cache\n    def {name}():\n        return {expression}\n"
+            "    from map_reduce import per_worker\n\n"
+            f"    @per_worker\n    def {name}():\n        return {expression}\n"
         )
     return advice
 

@@ -66,7 +66,7 @@ def install(folder: Path, name: str) -> types.ModuleType:
 
 def test_modules_that_pip_installed_elsewhere_are_not_the_users_own(tmp_path, monkeypatch):
     project = tmp_path / "project"
-    monkeypatch.setattr(ownership, "_project_folder", lambda: f"{project}/")
+    monkeypatch.setattr(ownership, "project_folder", lambda: f"{project}/")
     for folder in ("libraries", "site-packages"):
         assert not ownership.is_user_module(install(tmp_path / folder, "installed"))
     assert ownership.is_user_module(install(project / "vendor", "brought"))
@@ -90,4 +90,4 @@ def test_a_tool_of_python_is_not_the_script(tmp_path, monkeypatch):
     tool.__spec__ = importlib.util.find_spec("unittest.__main__")
     tool.__file__ = tool.__spec__.origin
     monkeypatch.setitem(sys.modules, "__main__", tool)
-    assert ownership._project_folder.__wrapped__() == f"{tmp_path}/"
+    assert ownership.project_folder.__wrapped__() == f"{tmp_path}/"

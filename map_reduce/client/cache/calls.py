@@ -12,20 +12,32 @@ from typing import Any, NamedTuple
 from map_reduce._version import PYTHON
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code import Fingerprinter
+from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
+from map_reduce.errors import ConfigError
+from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.fingerprints import Fingerprint, describe_change
 from map_reduce.job import Cache
 from map_reduce.messages import derive_key
 
+STEP_NUMBERS = 64
+"""Results are looked for under so many numbers of steps."""
+
 
 class CachedCalls(NamedTuple):
-    """The calls of a stage. ``name`` is that of their step, or "map"."""
+    """The calls of a stage. ``name`` is that of their step, or "map". ``versioned_step`` names
+    that step with its place, if it has a version of its own."""
 
     stage: int
     name: str
     fingerprint: Fingerprint
     key: str
+    versioned_step: str = ""
+
+    @property
+    def code(self) -> CachedCode:
+        return CachedCode(self.fingerprint, [self.key], "calls", self.versioned_step)
 
     @property
     def _feed(self) -> CachedFeed:
@@ -42,17 +54,48 @@ class CachedCalls(NamedTuple):
         save_run(store, EntryOwner(job_id, job_name), self._feed, FeedRun.of(self._feed))
 
 
-def describe_calls(
-    stage: int, name: str, function: Any, cache: Cache, number: int = 0
-) -> CachedCalls:
-    """Describe the calls of a function. Raises ConfigError for a missing dependency.
-
-    Args:
-        number: that of its label, in a pipeline. Under a version only names count, so this tells
-            lambdas, closures and partials apart.
-    """
+def describe_calls(stage: int, name: str, function: Any, cache: Cache) -> CachedCalls:
+    """Describe the calls of a job's function. Raises ConfigError for a missing dependency."""
     fingerprint = Fingerprinter(cache).take_functions([function])
-    has_own_name = isinstance(function, FunctionType) and "<" not in function.__qualname__
-    number = 0 if cache.version is None or has_own_name else number
-    key = derive_key("calls", ENTRY_FORMAT, PYTHON, fingerprint.digest, number)
-    return CachedCalls(stage, name, fingerprint, key)
+    return CachedCalls(stage, name, fingerprint, _key(fingerprint))
+
+
+def describe_steps(
+    pipeline: PipelinePlan, cache: Cache, store: CacheStore
+) -> dict[int, CachedCalls]:
+    """Describe the calls of a plan, by stage. Raises ConfigError for a missing dependency."""
+    fingerprinter = Fingerprinter(cache)
+    described: dict[int, CachedCalls] = {}
+    first_by_digest: dict[bytes, Fingerprint] = {}
+    for number, stage in enumerate(pipeline.stages, 1):
+        if (call := stage.call) is None:
+            continue
+        function, version = call.function, call.policy.version
+        fingerprint = fingerprinter.take_functions([function], version)
+        first = first_by_digest.setdefault(fingerprint.digest, fingerprint)
+        has_namesake = first.ignored != fingerprint.ignored
+        has_own_name = isinstance(function, FunctionType) and "<" not in function.__qualname__
+        key = _key(fingerprint)
+        if version is not None and has_namesake:
+            raise ConfigError(
+                f"{call.label.text}: an earlier step has another function with the same name and "
+                "version, so the cache would mix their results. Give them different versions"
+            )
+        if version is None and cache.version is not None and not has_own_name:
+            own = _key(fingerprint, call.label.number)
+            key = own if has_namesake else _find_numbered_key(store, fingerprint, own)
+        step = "" if version is None else call.label.text
+        described[number] = CachedCalls(number, stage.name, fingerprint, key, step)
+    return described
+
+
+def _key(fingerprint: Fingerprint, step_number: int = 0) -> str:
+    return derive_key("calls", ENTRY_FORMAT, PYTHON, fingerprint.digest, step_number)
+
+
+def _find_numbered_key(store: CacheStore, fingerprint: Fingerprint, own: str) -> str:
+    """Under ``Cache(version=…)``, 0.3.0 has stored the results of lambdas, closures and partials
+    with the number of their step. Steps can have been added or removed since."""
+    keys = [own, *(_key(fingerprint, number) for number in range(STEP_NUMBERS))]
+    found = store.find(set(keys))
+    return next((key for key in keys if key in found), _key(fingerprint))

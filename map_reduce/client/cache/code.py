@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Any, NamedTuple
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict, astuple, replace
 
 from map_reduce import reducers
 from map_reduce.client.cache.combiners import Combining, describe_combining
@@ -73,6 +73,7 @@ class Fingerprinter:
     """Takes the fingerprints of one plan, in which the same functions can occur many times."""
 
     def __init__(self, cache: Cache) -> None:
+        self._cache = cache
         self._version = cache.version
         self._declared = fingerprint_code({}, cache)
         self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
@@ -82,7 +83,12 @@ class Fingerprinter:
         functions: list[Any] = []
         form: list[object] = [end]
         for part in parts:
-            own = (value for name, value in asdict(part).items() if name not in _NOT_FORM)
+            values = asdict(part)
+            if isinstance(part, plan.CallItems) and part.policy.version is not None:
+                values["function"] = self.take_functions(
+                    [part.function], part.policy.version
+                ).digest
+            own = (value for name, value in values.items() if name not in _NOT_FORM)
             fields = [field for value in own for field in _unwrap(value)]
             functions += filter(callable, fields)
             data = [... if callable(value) else value for value in fields]
@@ -94,19 +100,28 @@ class Fingerprinter:
             self._known[identities] = self.take_functions(functions)
         return with_part(self._known[identities], "the series of steps", ascii(form))
 
-    def take_functions(self, functions: list[Any]) -> Fingerprint:
-        """Return the fingerprint of some functions, and of what the user has declared."""
+    def take_functions(self, functions: list[Any], version: str | None = None) -> Fingerprint:
+        """Return the fingerprint of some functions, and of what the user has declared.
+
+        Args:
+            version: that of their step. It stands for both.
+        """
         roles = {f"function {number}": function for number, function in enumerate(functions, 1)}
-        code = fingerprint_code(roles, Cache(version=self._version))
+        if version is None:
+            code, declared = fingerprint_code(roles, Cache(version=self._version)), self._declared
+        else:
+            code = fingerprint_code(roles, replace(self._cache, version=version), is_of_step=True)
+            declared = Fingerprint(b"", {}, ())
         # A class or marker that no module has is named by its place, which other feeds have too.
         tokens = (
             (name if is_global_name(name) else f"{name} of {code.digest.hex()}", token)
             for name, token in code.tokens
         )
         return Fingerprint(
-            code.digest + self._declared.digest,
-            {**code.parts, **self._declared.parts},
-            (*tokens, *self._declared.tokens),
+            code.digest + declared.digest,
+            {**code.parts, **declared.parts},
+            (*tokens, *declared.tokens),
+            code.ignored,
         )
 
 

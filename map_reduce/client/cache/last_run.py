@@ -9,6 +9,7 @@ import logging
 import tempfile
 from collections import defaultdict
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -23,6 +24,8 @@ from map_reduce.util.secret_values import conceal, reveal
 log = logging.getLogger(__name__)
 
 _NAME = "last-run"
+
+Note = TypeVar("Note", bound=msgspec.Struct)
 
 
 class FeedRun(msgspec.Struct, frozen=True, array_like=True):
@@ -49,23 +52,34 @@ def encode_name(name: str) -> bytes:
 
 def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun | None:
     """Return the feed as it was in the last run of a job with this name; None if unknown."""
-    key = _key(job_name, feed)
-    for entry in store.find([key]).get(key, ()):
-        try:
-            if (data := store.read(entry)) is not None:
-                return msgpack_decoder(FeedRun).decode(reveal(data))
-        except (ConfigError, *NOT_DECODABLE) as error:
-            log.info("the last run of %s cannot be read: %s", job_name, error)
-    return None
+    return load_note(store, _key(job_name, feed), FeedRun)
 
 
 def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRun) -> None:
     """Make this the last run of the job's feed."""
+    save_note(store, owner, _key(owner.label, feed), _NAME, run)
+
+
+def load_note(store: CacheStore, key: str, kind: type[Note]) -> Note | None:
+    """Return what :func:`save_note` has stored under a key; None if it is gone or unreadable."""
+    for entry in store.find([key]).get(key, ()):
+        try:
+            if (data := store.read(entry)) is not None:
+                return msgpack_decoder(kind).decode(reveal(data))
+        except (ConfigError, *NOT_DECODABLE) as error:
+            log.info("the note %s about an earlier run cannot be read: %s", key, error)
+    return None
+
+
+def save_note(
+    store: CacheStore, owner: EntryOwner, key: str, name: str, note: msgspec.Struct
+) -> None:
+    """Store facts about this run as an entry, without secrets."""
     try:
         with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
-            path = Path(folder, _NAME)
-            path.write_bytes(conceal(msgspec.msgpack.encode(run), known_secrets()))
-            store.put(_key(owner.label, feed), _NAME, path, owner)
+            path = Path(folder, name)
+            path.write_bytes(conceal(msgspec.msgpack.encode(note), known_secrets()))
+            store.put(key, name, path, owner)
     except OSError as error:
         log.info("this run of %s cannot be noted: %s", owner.label, error)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.client.cache.code_warnings import CachedCode, warn_of_code
 from map_reduce.client.cache.feeds import (
     CachedFeed,
     choose_ranges,
@@ -40,6 +41,13 @@ class FoundFeed(NamedTuple):
         history = FeedHistory(self.run, self.last_run, self.obstacles)
         text = summarize_reuse(self.feed, self.cached.splits, history, is_forecast=is_forecast)
         return f"{self.feed.name}: {text}" if self.feed.name else text
+
+    def list_code(self) -> list[CachedCode]:
+        keys = [split.key for split in filter(None, self.cached.splits)]
+        fingerprints = self.feed.fingerprint, self.feed.combining.fingerprint
+        return [
+            CachedCode(fingerprint, keys, "splits") for fingerprint in filter(None, fingerprints)
+        ]
 
     def tokens(self) -> Iterator[tuple[str, str]]:
         feed = self.feed
@@ -100,11 +108,15 @@ class CacheLookup:
     def look_up(self, feeds: Sequence[CachedFeed]) -> CacheUse:
         return CacheUse(tuple(map(self._look_up_feed, feeds)))
 
-    def note_run(self, use: CacheUse, job_id: str) -> None:
-        """Remember the feeds, so that the next run can say what has changed."""
+    def note_run(self, use: CacheUse, job_id: str, others: Iterable[CachedCode] = ()) -> None:
+        """Warn of the code of the feeds and of the ``others``. Remember the feeds, so that the next
+        run can say what has changed."""
+        owner = EntryOwner(job_id, self._job_name)
+        codes = (code for found in use.feeds for code in found.list_code())
+        warn_of_code(self._store, owner, (*codes, *others))
         for found in use.feeds:
             if found.run != found.last_run:
-                save_run(self._store, EntryOwner(job_id, self._job_name), found.feed, found.run)
+                save_run(self._store, owner, found.feed, found.run)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()

@@ -9,8 +9,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
-from map_reduce.client.cache.calls import CachedCalls, describe_calls
+from map_reduce.client.cache.calls import CachedCalls, describe_steps
 from map_reduce.client.cache.code import FeedCode, describe_stages
+from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.feeds import CachedFeed, with_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
@@ -81,13 +82,7 @@ class PipelineCache:
         self._store = StageStore(session.cache)
         self._codes = describe_stages(pipeline, options.caching)
         self._job_name = job_name
-        self._calls = {
-            number: describe_calls(
-                number, stage.name, call.function, options.caching, call.label.number
-            )
-            for number, stage in enumerate(pipeline.stages, 1)
-            if (call := stage.call) is not None
-        }
+        self._calls = describe_steps(pipeline, options.caching, session.cache)
 
     def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
         """Yield the stages, those with managed calls with the key for their results."""
@@ -123,7 +118,8 @@ class PipelineCache:
 
         lineage = self._choose_stages(sources, restore)
         feeds = self._look_up(lineage, sources)
-        self._lookup.note_run(CacheUse(tuple(feed.found for feed in feeds)), job_id)
+        use = CacheUse(tuple(feed.found for feed in feeds))
+        self._lookup.note_run(use, job_id, self._list_code(lineage))
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
@@ -149,6 +145,14 @@ class PipelineCache:
             if calls.stage not in lineage.reused
         )
         return sentences or [NOTHING_REUSED]
+
+    def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
+        """Yield the code of the calls, and of the stages that are stored as a whole."""
+        yield from (calls.code for calls in self._calls.values())
+        for stage in lineage.list_recognisable():
+            code = self._codes[stage.number - 1]
+            for fingerprint in (*(feed.fingerprint for feed in code.feeds), code.output):
+                yield CachedCode(fingerprint, [stage.key], "stage")
 
     def _describe_change(self, calls: CachedCalls) -> str:
         return calls.describe_change(self._session.cache, self._job_name)

@@ -118,7 +118,7 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     limits += [f"{policy.rate_per_s:g} calls a second"] if policy.rate_per_s else []
     limits += [f"{policy.retry.attempts} calls for an item"] if policy.retry else []
     limits += [] if policy.calls_max is None else [f"{policy.calls_max:,} calls in all"]
-    return f"{_name(operation)}, with at most {' and '.join(limits)}"
+    return _name(operation) + (f", with at most {' and '.join(limits)}" if limits else "")
 
 
 def _name(part: plan.ItemOperation | plan.StageOutput) -> str:

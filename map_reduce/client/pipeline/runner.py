@@ -39,6 +39,7 @@ from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.redaction import redact_links
+from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.staging import Staging
@@ -212,6 +213,8 @@ class PipelineRunner:
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))
                     stages = stages._replace(stages=keyed, plan_cache=cache.prepare)
+                else:
+                    _warn_of_unused_versions(plan)
                 submitted = submit(self.session, job, inputs, *self.session.capacity(), stages)
             except FunctionError:
                 _name_unpicklable_step(plan)
@@ -243,6 +246,15 @@ class PipelineRunner:
 def name_plan(plan: PipelinePlan, source_name: str) -> str:
     """Return a name for a pipeline's job: its first input, and the steps of its last stage."""
     return shortened(f"{source_name}: {plan.stages[-1].name}", NAME_CHARACTERS_MAX)
+
+
+def _warn_of_unused_versions(plan: PipelinePlan) -> None:
+    for stage in plan.stages:
+        if stage.call is not None and stage.call.policy.version is not None:
+            warn(
+                f"{stage.call.label.text} has a version, but the cache is off, so each run makes "
+                "all its calls again. To keep the results, pass options=Options(cache=True)"
+            )
 
 
 def _shown_source(name: str) -> str:

@@ -86,6 +86,10 @@ def _plan_cache(
     *stores: object,
 ) -> CachePlan:
     """Only the results of the calls are cached: the other stages run none of the user's map."""
+    from map_reduce.cache.store import EntryOwner
+    from map_reduce.client.cache.code_warnings import warn_of_code
+
+    warn_of_code(session.cache, EntryOwner(job_id, job_name), [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(session.cache, job_name)
     calls.note_run(session.cache, job_name, job_id)

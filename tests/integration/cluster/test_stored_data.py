@@ -383,6 +383,20 @@ def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) ->
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
 
 
+def test_paid_results_of_a_partial_are_found_after_a_step_was_added(versions: Versions) -> None:
+    script = """
+from functools import partial
+from map_reduce import Cache, Options, ServerInterface
+def ask(text, model):
+    return %r
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    texts = server.read(["cat"], options=Options(cache=Cache(version="1")))
+    print(texts%s.map(partial(ask, model="small"), retry=2).collect())
+"""
+    assert versions.script(THIRD, script % ("paid", "")) == "['paid']"
+    assert versions.script(None, script % ("paid again", ".filter(bool)")) == "['paid']"
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str) -> None:
     with versions.node(release, "--slots", "2") as address:

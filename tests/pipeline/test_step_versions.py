@@ -1,0 +1,175 @@
+"""A version keeps paid results over edits, and a warning says what it hides."""
+
+import importlib
+import sys
+import uuid
+import warnings
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from map_reduce import Cache, Options, reducers
+from map_reduce.errors import ConfigError, MapReduceWarning
+from map_reduce.fingerprints import fingerprint
+from map_reduce.shipping import script
+from map_reduce.shipping.unpicklable import advice_for_function
+
+CACHE = Options(cache=True)
+
+ASK = "def ask(text): return PROMPT + text"
+
+
+@pytest.fixture
+def version():
+    return uuid.uuid4().hex
+
+
+def define(code=ASK, **values):
+    """Return the function that a script with these globals defines last."""
+    namespace = {"__name__": "__main__", **values}
+    exec(code, namespace)
+    return [*namespace.values()][-1]
+
+
+@contextmanager
+def warning_of(*patterns):
+    """Expect exactly one warning for each pattern."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield
+    texts = [str(one.message) for one in caught if one.category is MapReduceWarning]
+    assert len(texts) == len(patterns), texts
+    for text, pattern in zip(texts, patterns, strict=True):
+        assert pattern in text
+
+
+def test_an_edit_costs_no_call_and_is_named_until_the_version_changes(read, version):
+    def run(prompt, version):
+        asked = read(["a"], options=CACHE).map(define(PROMPT=prompt), version=version)
+        return asked.sort().collect()
+
+    with warning_of():
+        assert run("old ", version) == ["old a"]
+    for _ in range(2):
+        with warning_of("`PROMPT` has changed since results were stored in the cache, but the ver"):
+            assert run("new ", version) == ["old a"]
+    with warning_of():
+        assert run("old ", version) == ["old a"]
+        assert run("new ", version + "2") == ["new a"]
+
+
+def test_other_steps_follow_their_code_and_cost_no_call(read, calls, version):
+    ask = partial(calls.noting("ask", lambda text, model: text.upper()), "cat")
+    texts = read(["a", "", "b"], options=CACHE)
+    declared = read(["a", "", "b"], options=Options(cache=Cache(values=1)))
+    assert texts.map(ask, version=version).map(len).sort().collect() == [3] * 3
+    assert texts.filter(bool).map(ask, version=version).map(min).sort().collect() == ["A"] * 2
+    with warning_of("the declared values have changed"):
+        declared.map(ask, version=version).collect()
+    assert calls.count("ask") == 3
+
+
+@pytest.mark.parametrize("method", ["filter", "flat_map", "map_batches", "server.map"])
+def test_each_method_takes_a_version(server, method, version):
+    def run(answer):
+        ask = define("def ask(*items): return ANSWER", ANSWER=answer)
+        if method == "server.map":
+            return [*server.map(ask, "a", "b", options=CACHE, version=version)]
+        return getattr(server.read(["a"], options=CACHE), method)(ask, version=version).collect()
+
+    first = run([1])
+    with warning_of("`ANSWER` has changed"):
+        assert run([]) == first
+
+
+def test_code_that_has_stored_nothing_causes_no_warning(read, version):
+    texts = read(["a"], options=CACHE)
+    with pytest.raises(TypeError):
+        texts.map(define(PROMPT=None), version=version).collect()
+    with warning_of():
+        for _ in range(2):
+            assert texts.map(define(PROMPT="b"), version=version).collect() == ["ba"]
+
+
+def test_two_projects_share_no_results(read, version, monkeypatch):
+    def run(project, prompt):
+        monkeypatch.setattr(fingerprint, "project_folder", lambda: project)
+        asked = read(["a"], options=CACHE).map(define(PROMPT=prompt), version=version)
+        return asked.sort().collect()
+
+    assert run("/moods", "mood of ") == ["mood of a"]
+    with warning_of("`PROMPT`"):
+        assert run("/moods", "topic of ") == ["mood of a"]
+    with warning_of():
+        assert run("/topics", "topic of ") == ["topic of a"]
+
+
+def test_functions_with_one_name_in_one_pipeline_are_not_mixed(read, version):
+    first, second = (define(PROMPT=prompt) for prompt in "xy")
+    steps = read(["a"], options=CACHE).map(first, version=version).map(second, version=version)
+    with pytest.raises(ConfigError, match="Give them different versions"):
+        steps.collect()
+
+
+def test_a_version_is_checked_and_needs_the_cache(read):
+    with pytest.raises(ConfigError, match=r"version is 1\.5"):
+        read([1]).map(abs, version=1.5)
+    with warning_of("Options(cache=True)"):
+        read([1]).map(abs, version=1).collect()
+
+
+def test_the_version_of_the_cache_warns_once_of_all_steps(read, version):
+    def run(prompt, parse):
+        texts = read(["a"], options=Options(cache=Cache(version=version)))
+        parse = define(f"def parse(text): return {parse}")
+        return texts.map(define(PROMPT=prompt), retry=2).map(parse).sort().collect()
+
+    assert run("old ", "text") == ["old a"]
+    with warning_of("`parse` has changed; `PROMPT` has changed since"):
+        assert run("new ", "text[0]") == ["old a"]
+
+
+@pytest.mark.parametrize("retry", [None, 2])
+def test_the_version_of_the_cache_warns_in_a_job(server, version, retry):
+    def run(value):
+        pair = define("def pair(_, item): return [(item, VALUE)]", VALUE=value)
+        options = Options(cache=Cache(version=version), retry=retry)
+        return server.startup(["a"], pair, reducers.first, options=options).result()
+
+    run(1)
+    with warning_of("`VALUE` has changed"):
+        assert run(2) == {"a": 1}
+
+
+def test_a_partial_under_the_version_of_the_cache_outlasts_a_new_step(read, calls, version):
+    ask = partial(calls.noting("ask", max), "b")
+    texts = read(["a"], options=Options(cache=Cache(version=version)))
+    assert texts.map(ask, retry=2).collect() == texts.filter(bool).map(ask, retry=2).collect()
+    assert calls.count("ask") == 1
+
+
+def test_a_client_that_prevents_reuse_is_named_before_a_call(
+    read, calls, version, tmp_path, monkeypatch, request
+):
+    code = "import ssl\nclient = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)\n"
+    code += "def ask(text): return client.check_hostname"
+    (tmp_path / "paid_service.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    service = importlib.import_module("paid_service")
+    request.addfinalizer(partial(sys.modules.pop, "paid_service"))
+    texts, ask = read(["a"], options=CACHE), calls.noting("ask", service.ask)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        with pytest.raises(MapReduceWarning, match=r"`paid_service\.client` cannot.*@per_worker"):
+            texts.map(ask, retry=2).collect()
+        assert calls.count("ask") == 0
+        for _ in range(2):
+            assert texts.map(ask, version=version).sort().collect() == [True]
+    assert calls.count("ask") == 1
+
+
+def test_the_advice_for_a_client_in_the_script_is_per_worker(monkeypatch):
+    monkeypatch.setattr(script, "find_expression", lambda name: "Client()")
+    advice = advice_for_function("ask uses the global 'client' (Client)")
+    assert "@per_worker\n    def client():\n        return Client()" in advice
