@@ -49,7 +49,10 @@ def submit_in_stages(
     )
     if sent.map is not job.map:
         program.seeded = cast("SeededMap", sent.map)
-    limits, plan_cache = CallLimits(policy.concurrency, policy.rate_per_s), None
+    limits, plan_cache = (
+        CallLimits(policy.concurrency, policy.rate_per_s, calls_max=policy.calls_max),
+        None,
+    )
     if (cache := job.options.caching) is not None:
         from map_reduce.client.cache import calls as cached_calls
 

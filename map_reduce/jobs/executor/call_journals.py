@@ -42,8 +42,16 @@ class CallJournals:
         self._cache = cache
         self._cache_lock = threading.Lock()
 
-    def put(self, attempt: AttemptId, calls: CallWork, name: str, path: Path) -> None:
-        """Store a journal, and delete its file."""
+    def put(
+        self,
+        attempt: AttemptId,
+        calls: CallWork,
+        is_wanted: Callable[[], bool],
+        name: str,
+        path: Path,
+    ) -> None:
+        """Store a journal, and delete its file. If its attempt is stopped, only the cache gets it:
+        the job has probably ended, and nodes would refuse its blocks."""
         if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
             path.unlink(missing_ok=True)
             return
@@ -51,7 +59,8 @@ class CallJournals:
             ref = BlockRef(
                 names.journals(attempt) + name, path.stat().st_size, digest_of_file(path)
             )
-            self._blocks.put_copy(ref, path)
+            if is_wanted():
+                self._blocks.put_copy(ref, path)
         except (MapReduceError, OSError) as error:
             log.info("a journal of %s was not stored: %s", attempt, error)
         if calls.limits.cache_key and _prepare_for_cache(path):

@@ -391,7 +391,9 @@ class Executor:
         if not isinstance(work, MapWork):
             return None
         if work.calls is not None and self._journals is not None:
-            return partial(self._journals().put, order.attempt, work.calls)
+            return partial(
+                self._journals().put, order.attempt, work.calls, partial(self._is_wanted, order)
+            )
         if work.cache is None or store is None:
             return None
         from map_reduce.cache import store as cache_store
