@@ -107,7 +107,7 @@ def close_journal(path: Path) -> str:
         data = data[end:]
     if len(frames) < 2:
         return ""
-    tokens = msgspec.msgpack.decode(frames[0], type=ObjectTokens)
+    tokens = msgpack_decoder(ObjectTokens).decode(frames[0])
     rows = [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
     path.unlink()  # a process that cleans up can still write to it
     return _write(path, _JournalFile(tokens, rows))
