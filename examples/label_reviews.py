@@ -1,24 +1,30 @@
-"""Label texts by a web service: many calls at once, within its rate, and again if it is busy.
+"""Label texts by a paid web service: know the bill, cap it, and never pay twice.
 
 python examples/label_reviews.py
 
-It starts a stand-in for the service on this machine, which is busy at every fifth call.
+It starts a stand-in for the service on this machine, which is busy at every fifth request. Its
+answers go into a temporary cache, so that each start of this program shows the whole round.
 """
 
 from __future__ import annotations
 
 import itertools
+import os
+import tempfile
 import threading
+from collections.abc import Callable
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import ClassVar
 from urllib.request import urlopen
 
-from map_reduce import Retry, ServerInterface
+from map_reduce import Options, Pipeline, Retry, ServerInterface
+from map_reduce.errors import CallLimitError
 
 REVIEWS = [
     f"The {thing} was {verdict}."
     for thing in ("delivery", "kettle", "manual", "price", "support")
-    for verdict in ("good", "very good", "poor", "as described")
+    for verdict in ("good", "very good", "poor", "as described", "good", "poor")
 ]
 
 
@@ -28,25 +34,50 @@ def classify(url: str, review: str) -> str:
     return label
 
 
-def count_labels(url: str) -> list[tuple[str, int]]:
-    with ServerInterface() as server:
-        labels = server.read(REVIEWS).map(
-            partial(classify, url),
-            concurrency=5,
-            rate="3000/min",
-            retry=Retry(attempts=10, on=OSError, backoff_s=0.05),
-        )
-        return labels.count_by().sort().collect()
+def label(reviews: Pipeline[str], ask: Callable[[str], str], calls_max: int) -> Pipeline[str]:
+    return reviews.map(
+        ask,
+        concurrency=5,
+        rate="3000/min",
+        retry=Retry(attempts=10, backoff_s=0.05),
+        version="1",  # raise it if you want new answers
+        dedupe=True,
+        calls_max=calls_max,
+    )
+
+
+def show_round(server: ServerInterface, url: str) -> None:
+    reviews, ask = server.read(REVIEWS, options=Options(cache=True)), partial(classify, url)
+    print("The bill:", label(reviews, ask, 100).estimate())
+
+    try:
+        label(reviews, ask, 4).collect()
+    except CallLimitError:
+        print("After a trial:", label(reviews, ask, 100).estimate())
+
+    for name, count in label(reviews, ask, 100).count_by().sort():
+        print(f"{count:3}  {name}")
+    print("Answers paid for:", len(StandIn.answered))
+
+    edited = label(reviews.filter(lambda review: "price" not in review), ask, 100).map(str.upper)
+    print("After an edit:", edited.estimate())
+    print(edited.count_by().sort().collect())
+    print("Answers paid for:", len(StandIn.answered))
 
 
 class StandIn(BaseHTTPRequestHandler):
     """Answers with the label of the text that was posted."""
 
-    calls = itertools.count(1)
+    requests = itertools.count(1)
+    answered: ClassVar[list[bytes]] = []
 
     def do_POST(self) -> None:
         text = self.rfile.read(int(self.headers["Content-Length"]))
-        self.send_response(200 if next(self.calls) % 5 else 503)
+        if not next(self.requests) % 5:
+            self.send_error(503)
+            return
+        self.answered.append(text)
+        self.send_response(200)
         self.end_headers()
         self.wfile.write(
             b"praise" if b"good" in text else b"blame" if b"poor" in text else b"neutral"
@@ -57,10 +88,13 @@ class StandIn(BaseHTTPRequestHandler):
 
 
 def main() -> None:
-    with ThreadingHTTPServer(("127.0.0.1", 0), StandIn) as service:
+    with (
+        tempfile.TemporaryDirectory() as os.environ["MR_CACHE_FOLDER"],
+        ThreadingHTTPServer(("127.0.0.1", 0), StandIn) as service,
+        ServerInterface() as server,
+    ):
         threading.Thread(target=service.serve_forever, daemon=True).start()
-        for label, count in count_labels(f"http://127.0.0.1:{service.server_port}/"):
-            print(f"{count:3}  {label}")
+        show_round(server, f"http://127.0.0.1:{service.server_port}/")
         service.shutdown()
 
 

@@ -93,6 +93,7 @@ class CallPolicy(msgspec.Struct, frozen=True):
         rate_per_s: the most calls that begin in a second; 0: no limit.
         version: stands for the function's code in the cache.
         dedupe: whether equal items are called once.
+        is_dry: whether results only come from the cache, for an estimate.
         calls_max: the most calls that begin in a run; None: no limit.
         calls_spent: how many of these earlier jobs of the run have used.
         per_item: whether a batch has one result for each item, which belongs to that item alone.
@@ -106,6 +107,7 @@ class CallPolicy(msgspec.Struct, frozen=True):
     calls_max: int | None = None
     calls_spent: int = 0
     per_item: bool = False
+    is_dry: bool = False
 
 
 def choose_policy(

@@ -29,14 +29,14 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.errors import InputTypeError
+from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.execution.pipeline import plan, spreading
 from map_reduce.job import Options, check_options
 
 BATCHES_PER_SLOT = 4
 """So many batches can lack results: workers find the next one while the script is busy."""
 
-BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.03, 0.25, 0.2
+BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.03, 0.25, 0.05
 """A batch takes a share of the time that the run has taken so far, within bounds."""
 
 WAITING_BYTES_MAX = 256 << 20
@@ -86,7 +86,15 @@ def map_items(
         def start(data: ItemInput, options: Options, calls_spent: int) -> PipelineHandle[Any]:
             return build(data, options, calls_spent)._start_for_loop(name)
 
-        loop = windows.WindowLoop(start, options, length, policy.rate_per_s if policy else 0.0)
+        # Only the cache lets a job know the answers of an earlier one.
+        is_one_job = bool(policy and policy.dedupe and not options.cache)
+        if is_one_job and length is None:
+            raise ConfigError(
+                f"{name}: dedupe=True needs all items at once, and these have no length; pass "
+                "list(items), or options=Options(cache=True)"
+            )
+        rate_per_s = policy.rate_per_s if policy else 0.0
+        loop = windows.WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
         new_bar = partial(windows.WindowBar, name, runner.show_progress, length)
         # The cache knows calls by their items, and other results by their chunks. A longer list
         # changes its last chunk, so chunks are as short as they can be.

@@ -66,6 +66,7 @@ class WindowLoop:
         start: submits the job for some items, after so many calls that count against a limit.
         length: the number of items, if it is known.
         rate_per_s: the limit for calls; 0 if there is none.
+        is_one_job: whether all items are one window, whatever their size.
     """
 
     def __init__(
@@ -74,10 +75,13 @@ class WindowLoop:
         options: Options,
         length: int | None,
         rate_per_s: float,
+        *,
+        is_one_job: bool = False,
     ) -> None:
         self._start = start
         self._options = options
         self._length = length
+        self._is_one_job = is_one_job
         self._pause_s = 1 / rate_per_s if rate_per_s else 0.0
         self._input_error: Exception | None = None
         self._has_more = True
@@ -135,7 +139,8 @@ class WindowLoop:
             window.append(chunk)
             self._items_read += chunk.count
             size_bytes += len(chunk.data)
-            if self._items_read >= end or size_bytes >= BYTES_MAX or time.monotonic() > deadline_s:
+            is_full = self._items_read >= end or size_bytes >= BYTES_MAX
+            if (is_full or time.monotonic() > deadline_s) and not self._is_one_job:
                 break
         else:
             self._has_more = False

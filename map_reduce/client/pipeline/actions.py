@@ -41,6 +41,7 @@ from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import TASK_FORMATS, Header, check_format, check_header
 
 if TYPE_CHECKING:
+    from map_reduce.client.pipeline.estimate import Estimate
     from map_reduce.client.results.save_options import SaveOptions
     from map_reduce.execution.pipeline.staging import Staging
 
@@ -339,6 +340,21 @@ class Actions(Generic[T_co]):
         fused = with_later_steps(planned.plan, options)
         text = explain.describe_plan(planned._replace(plan=fused), reuse)
         return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
+
+    def estimate(self) -> Estimate:
+        """Return how many calls the next run makes, with an entry for each step with calls.
+
+        The steps before them run, and no call is made. ``docs/calls.md`` lists the fields.
+
+        >>> server.read(["a", "b", "a"]).map(str.upper, rate="6/min", dedupe=True).estimate()
+        upper: 3 items, 2 different; 0 are in the cache, so 2 calls; about 20 seconds at this rate
+        """
+        from map_reduce.client.pipeline import estimate
+
+        with one_run():
+            runs = not estimate.has_earlier_calls(self._step)
+            planned = self._plan("estimate()", plan.StoreItems(), runs=runs)
+            return estimate.estimate_calls(self._runner, planned, self._options)
 
     @contextmanager
     def _start_to_save(

@@ -340,6 +340,7 @@ class Pipeline(Actions[T_co]):
                 :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
             per_item: says that the function returns one result for each item, in order, and that
                 no result depends on other items. With the cache, it then gets only new items.
+                ``dedupe`` implies it.
         """
         name = name_call("map_batches", function)
         policy = choose_step_policy(
@@ -347,7 +348,7 @@ class Pipeline(Actions[T_co]):
         )
         if not isinstance(per_item, bool):
             raise ConfigError(f"per_item is {shown(per_item)}; it can be True or False")
-        if per_item:
+        if per_item or dedupe:
             policy = replace(policy or CallPolicy(), per_item=True)
         if size is None:
             size = LIST_ITEMS if format is None else FRAME_ROWS

@@ -100,7 +100,7 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
     own = (op for op in operations if not isinstance(op, _PREPARATIONS))
     own = (op for op in own if getattr(op, "function", None) is not plan.drop_key)
-    return [op for op in own if _name(op) != steps.HELPER]
+    return [op for op in own if _name(op) not in (steps.HELPER, steps.DEDUPE)]
 
 
 def _describe_operations(operations: list[plan.ItemOperation]) -> str:
@@ -118,7 +118,9 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     limits += [f"{policy.rate_per_s:g} calls a second"] if policy.rate_per_s else []
     limits += [f"{policy.retry.attempts} calls for an item"] if policy.retry else []
     limits += [] if policy.calls_max is None else [f"{policy.calls_max:,} calls in all"]
-    return _name(operation) + (f", with at most {' and '.join(limits)}" if limits else "")
+    once = ", once for equal items" if policy.dedupe else ""
+    most = f", with at most {' and '.join(limits)}" if limits else ""
+    return f"{_name(operation)}{once}{most}"
 
 
 def _name(part: plan.ItemOperation | plan.StageOutput) -> str:

@@ -88,7 +88,8 @@ class StageBuilder:
 
     def label(self, value: _Labelled, step: steps.Step) -> _Labelled:
         number = f"step {self.numbers[step]}, " if step in self.numbers else ""
-        label = next(self._helper_labels if step.name == steps.HELPER else self._labels)
+        is_helper = step.name in (steps.HELPER, steps.DEDUPE)
+        label = next(self._helper_labels if is_helper else self._labels)
         return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
 
     def pack_last_stage(self, packs: bool) -> None:
@@ -100,6 +101,23 @@ def merge(first: Flow, second: Flow) -> Flow:
     """Return the items of one flow, and then those of another."""
     names = (*first.names, *(name for name in second.names if name not in first.names))
     return Flow((*first.feeds, *second.feeds), names, max(first.samples, second.samples))
+
+
+def find_head(stages: tuple[PlannedStage, ...]) -> int | None:
+    """Return how many stages have to run on all their input, before the others can run in rounds;
+    None if rounds are impossible, or would save nothing."""
+    whole = (n for n, stage in enumerate(stages, 1) if not _streams(stage, n == len(stages)))
+    head = max(whole, default=0)
+    rest = stages[head:]
+    reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
+    saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
+    return head if saves and not reads_inside else None
+
+
+def _streams(stage: PlannedStage, is_last: bool) -> bool:
+    joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
+    output = stage.output
+    return isinstance(output, plan.StoreItems) and not joins and (is_last or output.limit is None)
 
 
 def _with_operation(feed: Feed, operation: ItemOperation) -> Feed:

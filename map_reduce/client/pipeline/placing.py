@@ -267,11 +267,16 @@ def _shuffles(step: Step) -> bool:
 
 
 def _batch_size(step: Step) -> int:
-    """Return the size of a ``map_batches``, and 0 for other steps."""
+    """Return the size of a ``map_batches``, and 0 for other steps. With ``dedupe`` it is 0 too,
+    since each item keeps its place."""
     operation = getattr(step, "operation", None)
     if isinstance(operation, plan.MapBatches):
         return operation.size
-    return operation.batch_size if isinstance(operation, plan.CallItems) else 0
+    return (
+        operation.batch_size
+        if isinstance(operation, plan.CallItems) and not operation.policy.dedupe
+        else 0
+    )
 
 
 def _apply(step: Step, operation: plan.ItemOperation) -> Step:

@@ -14,7 +14,7 @@ A sort stores its items first, so that a sample of their keys costs no second ca
 For a limit, each task stores only its first items, and the next stage drops the surplus. If a sort
 comes directly before it, only the best items of each task are sorted.
 
-Joins are planned in ``join_planner.py``.
+Joins are planned in ``join_planner.py``, and steps with ``dedupe`` in ``dedupe.py``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.flows import Flow, StageBuilder, merge, name_stage
+from map_reduce.client.pipeline.flows import Flow, StageBuilder, find_head, merge, name_stage
 from map_reduce.client.pipeline.join_planner import JoinPlanner
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import (
@@ -74,12 +74,23 @@ def plan_pipeline(
     Raises:
         ConfigError: the plan would have too many stages.
     """
-    return _Planner(last, output, is_cached).finish(action, output, operations)
+    if isinstance(output, plan.StoreItems) and output.limit is not None:
+        # Shuffles would need all calls. If it can, ``preview.py`` finds the equal items instead.
+        planned = _Planner(last, output, is_cached, dedupes=False).finish(
+            action, output, operations
+        )
+        stages = planned.plan.stages
+        if not any(one.call and one.call.policy.dedupe for one in stages[: find_head(stages)]):
+            return planned
+    return _Planner(last, output, is_cached, dedupes=True).finish(action, output, operations)
 
 
 class _Planner(StageBuilder):
-    def __init__(self, last: steps.Step, output: StageOutput, is_cached: bool) -> None:
+    def __init__(
+        self, last: steps.Step, output: StageOutput, is_cached: bool, *, dedupes: bool
+    ) -> None:
         super().__init__(is_cached)
+        self._dedupes = dedupes
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
         ordered = steps.in_running_order(last)
@@ -159,6 +170,10 @@ class _Planner(StageBuilder):
 
     def _plan_item_step(self, step: steps.ItemStep, flow: Flow) -> Flow:
         operation = step.operation
+        if isinstance(operation, plan.CallItems) and operation.policy.dedupe and self._dedupes:
+            from map_reduce.client.pipeline.dedupe import plan_calls_once
+
+            return plan_calls_once(self, self._plan_sort, step, operation, flow)
         if isinstance(operation, plan.CallItems):
             return self.add(self._store_for_calls(flow, step, operation), step, operation)
         if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
@@ -172,7 +187,7 @@ class _Planner(StageBuilder):
 
     def _store_for_calls(self, flow: Flow, step: steps.Step, call: plan.CallItems) -> Flow:
         """Return the output of one stage, with an item for each call."""
-        if call.batch_size:
+        if call.batch_size and not call.policy.dedupe:
             batches = self.add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))
             names = (*flow.names, f"batches for {step.name}")
             stored = self.store(batches._replace(names=names))

@@ -30,6 +30,7 @@ from map_reduce.client.inputs.recognition import table_warnings
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.job_warnings import list_warnings
+from map_reduce.client.pipeline.flows import find_head
 from map_reduce.client.pipeline.frames import with_record_batches
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import Planned
@@ -74,7 +75,7 @@ def take_first(
         start: starts the plan, if it runs as one job.
     """
     stages = planned.plan.stages
-    head = _find_head(stages)
+    head = find_head(stages)
     if head is None:
         return _first_items(start(planned), count)
     with ExitStack() as cleanup:
@@ -87,23 +88,6 @@ def take_first(
         items = preview.first(len(stages), count)
         preview.warn_of_left_out(has_items=bool(items))
         return items
-
-
-def _find_head(stages: tuple[PlannedStage, ...]) -> int | None:
-    """Return how many stages have to run on all their input, before the others can run in rounds;
-    None if rounds are impossible, or would save nothing."""
-    whole = (n for n, stage in enumerate(stages, 1) if not _streams(stage, n == len(stages)))
-    head = max(whole, default=0)
-    rest = stages[head:]
-    reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
-    saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
-    return head if saves and not reads_inside else None
-
-
-def _streams(stage: PlannedStage, is_last: bool) -> bool:
-    joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
-    output = stage.output
-    return isinstance(output, StoreItems) and not joins and (is_last or output.limit is None)
 
 
 class _Round(NamedTuple):
@@ -166,6 +150,9 @@ class _Preview:
         """Yield a stage's items. A round of plain steps ends when it has the missing ones, and is
         repeated if more are wanted later. A round of calls is never repeated."""
         stage = self._stages[number]
+        if stage.call is not None and stage.call.policy.dedupe:
+            yield from self._call_once(number, stage.call)
+            return
         for index, round_ in enumerate(self._list_rounds(number)):
             given = 0
             while True:
@@ -180,12 +167,49 @@ class _Preview:
                     break
             self._options = _with_skips_left(self._options, handle.skipped_total)
 
+    def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
+        """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""
+        from map_reduce.client.pipeline.dedupe import call_once
+        from map_reduce.execution.pipeline import equal_items
+
+        stage, once, size = self._stages[number], call_once(call), call.batch_size
+        feed, take = Feed(stage.feeds[0].input, (once,)), equal_items.TakeAnswer(once.step_method)
+        calling, answers = (
+            replace(stage, feeds=(feed,), output=StoreItems()),
+            dict[str, bytes | None](),
+        )
+        for taken, origins, items in self._read_earlier(number, feed.input.stage):
+            origins = origins or [("", "", taken + at) for at in range(len(items))]
+            digests, questions = [*map(equal_items.digest_item, items)], []
+            for digest, origin, item in zip(digests, origins, items, strict=True):
+                if digest not in answers:
+                    answers[digest] = None
+                    first = equal_items.Occurrence(0, digest, origin, item)
+                    questions.append(equal_items.make_question(first))
+            if questions:
+                places, records = map(list, zip(*questions, strict=True))
+                if size:
+                    batches = (records[at : at + size] for at in range(0, len(records), size))
+                    places, records = [], [*map(equal_items.join_questions, batches)]
+                split = _as_split(taken, places, records)
+                handle = self._submit(calling, _Round(feed, (split,)), None)
+                self._tallies[number, taken] = handle.id, handle._take_over_left_out()
+                calling = _after_calls(calling, handle)
+                for answered in _first_items(handle, None):
+                    answers.update(equal_items.split_answers(answered) if size else [answered])
+                self._options = _with_skips_left(self._options, handle.skipped_total)
+            keeps_origins = stage.for_nodes().keeps_origins
+            for digest, origin, item in zip(digests, origins, items, strict=True):
+                if (answer := answers[digest]) is not None:
+                    results = take(equal_items.with_answer(item, answer))
+                    yield from ((origin, one) if keeps_origins else one for one in results)
+
     def _list_rounds(self, number: int) -> Iterator[_Round]:
         stage = self._stages[number]
         for feed in stage.feeds:
             if feed.input.stage:
-                splits = self._split_earlier(number, feed.input.stage)
-                yield from (_Round(feed, (split,)) for split in splits)
+                parts = self._read_earlier(number, feed.input.stage)
+                yield from (_Round(feed, (_as_split(*part),)) for part in parts)
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
@@ -200,8 +224,11 @@ class _Preview:
             if isinstance(piece, cutting.TextBlock):
                 tell_recognised(self._runner.session, piece.path, describe_guesses(piece.format))
 
-    def _split_earlier(self, number: int, earlier: int) -> Iterator[PartItems]:
-        """Yield the items of an earlier stage: as many as may be enough, and then ever more."""
+    def _read_earlier(
+        self, number: int, earlier: int
+    ) -> Iterator[tuple[int, list[Any], list[Any]]]:
+        """Yield the items of an earlier stage: as many as may be enough, and then ever more. Each
+        list comes after its position, and its origins if the stage keeps them."""
         stage, has_origins = self._stages[number], self._stages[earlier].for_nodes().keeps_origins
         taken = 0
         while True:
@@ -211,7 +238,7 @@ class _Preview:
             lists = (
                 [list(part) for part in zip(*items, strict=True)] if has_origins else [[], items]
             )
-            yield PartItems(pickle_items(lists, 0), None, len(items), taken, has_origins)
+            yield taken, lists[0], lists[1]
             taken += len(items)
 
     def _submit(
@@ -235,9 +262,15 @@ class _Preview:
         return self._runner.submit(plan, [sample], options, name, stored)
 
 
+def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:
+    return PartItems(pickle_items([origins, items], 0), None, len(items), first, bool(origins))
+
+
 def _guess_needed(stage: PlannedStage, missing: int) -> int:
     """Return how many items of its input a stage needs at least, to give the missing ones."""
     for operation in stage.operations:
+        if isinstance(operation, CallItems) and operation.policy.dedupe and operation.batch_size:
+            return operation.batch_size
         if isinstance(operation, MapBatches):
             return operation.size if operation.function is keep_batch else missing
         if isinstance(operation, FlatMapItems) or (

@@ -15,6 +15,9 @@ from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
 HELPER = "seeding"
 """The name of the steps that ``placing.py`` adds. They have no numbers."""
 
+DEDUPE = "dedupe"
+"""The name of those that ``dedupe.py`` adds."""
+
 
 class SourceFacts(Protocol):
     """What the planner has to know of data that a pipeline reads."""

@@ -27,7 +27,7 @@ from map_reduce.execution.batches import record_origin
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
-from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.function import ManagedFunction, NotCalled
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.outages import looks_like_outage
@@ -191,6 +191,9 @@ class AttemptCalls:
     def _restore(self, earlier: EarlierCalls, call: RecordCall) -> bool:
         """Give a record the outcome that an earlier attempt or run has had, if there is one."""
         if earlier.restore(call):
+            return True
+        if self._managed.is_dry:
+            call.result, call.is_restored = NotCalled(call.item), True
             return True
         self._serial_calls -= 1
         if not self._serial_calls:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from map_reduce.execution.calls.function import NotCalled
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
 
@@ -74,6 +75,8 @@ class BatchCall(RecordCall):
         return results
 
     def to_rows(self) -> list[JournalRow]:
+        if type(self.result) is NotCalled:
+            return []
         if self.error is not None or not self.digest:  # no cache will keep it
             return super().to_rows()
         if self.missing:  # one row is enough to show them

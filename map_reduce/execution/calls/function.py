@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.calls import Retry
+from map_reduce.counters import counter
+from map_reduce.errors import FunctionError
+from map_reduce.execution.placed import without_place
 
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
+
+ITEMS, MISSING_ITEMS = "items of the estimate", "missing items of the estimate"
+"""The counters of a dry stage."""
+
+
+class NotCalled(NamedTuple):
+    """The result of a record in a dry stage, if the function would be called with ``item``."""
+
+    item: Any
 
 
 class ManagedFunction:
@@ -22,6 +34,7 @@ class ManagedFunction:
         spreads: whether each record is a tuple of the function's arguments.
         per_item: whether each record is a batch, with one result for each of its items.
         seeder: seeds the calls, if the job has a seed.
+        is_dry: whether no call is made.
     """
 
     def __init__(
@@ -32,14 +45,27 @@ class ManagedFunction:
         spreads: bool = False,
         per_item: bool = False,
         seeder: Seeder | None = None,
+        is_dry: bool = False,
     ) -> None:
         self.function = function
         self.retry = retry
         self.spreads = spreads
         self.per_item = per_item
         self.seeder = seeder
+        self.is_dry = is_dry
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs
 
     def __call__(self, record: Any) -> Any:
         assert self.take_result is not None, "its stage has no limits for calls"
-        return self.take_result()
+        if type(result := self.take_result()) is NotCalled:
+            raise FunctionError("a result has left the cache during estimate(); try again")
+        return result
+
+    def needs_call(self, is_batch: bool, record: Any) -> bool:
+        """Count the items of a record of a dry stage, and say whether it needs a call."""
+        assert self.take_result is not None
+        counter(ITEMS).add(len(without_place(record)) if is_batch else 1)
+        if type(result := self.take_result()) is not NotCalled:
+            return False
+        counter(MISSING_ITEMS).add(len(result.item) if is_batch else 1)
+        return True

@@ -113,9 +113,14 @@ def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> It
     items = fusion.iterate_results(results)
     if seeder is not None:
         items = _in_seeded_runs(items, function, seeder, place)
-    parts = (Placed(_extend(place, number), item) for number, item in enumerate(items, 1))
+    parts = place_parts(place, items)
     is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
     return [*parts] if is_short_list else parts  # a list is not searched for items in use
+
+
+def place_parts(place: str, items: Iterable[Any]) -> Iterator[Placed]:
+    """Give places to the items that were made of one."""
+    return (Placed(_extend(place, number), item) for number, item in enumerate(items, 1))
 
 
 def _in_seeded_runs(

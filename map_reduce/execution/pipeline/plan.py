@@ -181,6 +181,26 @@ class CallPlaced(CallItems, frozen=True):
     seeder: Seeder | None = None
 
 
+class CallOnce(CallPlaced, frozen=True):
+    """Gives the answers of a step with ``dedupe`` (``equal_items.py``).
+
+    Attributes:
+        step_method: says what becomes of the answers.
+        stage: has stored all items of the step.
+    """
+
+    step_method: str = "map"
+    stage: int = 0
+
+
+class DigestItems(ItemOperation, frozen=True):
+    """Makes (digest, origin, item) of each item."""
+
+
+class NumberOccurrences(ItemOperation, frozen=True):
+    """Makes a (digest, occurrence) pair of each item that :class:`DigestItems` has stored."""
+
+
 class TryBatches(FlatMapPlaced, frozen=True):
     """Maps whole batches, and passes on the items of one that fails. The retry maps each of these
     alone, so that only the bad ones are left out."""
@@ -291,6 +311,10 @@ class StoreItems(StageOutput, frozen=True):
     limit: int | None = None
 
 
+class StoreAtOrigins(StoreItems, frozen=True):
+    """Takes (origin, item) pairs, and stores each item with that origin."""
+
+
 class StorePairs(StageOutput, frozen=True):
     """Stores (key, item) pairs for a join or a sort, and a sample of their keys."""
 
@@ -301,6 +325,12 @@ class StoreRows(StorePairs, frozen=True):
 
 class CountItems(StageOutput, frozen=True):
     """Stores nothing but the number of the items."""
+
+
+class CountCalls(CountItems, frozen=True):
+    """Counts the records of a dry stage that need a call (``client/pipeline/estimate.py``)."""
+
+    has_batches: bool
 
 
 class StoreBest(StageOutput, frozen=True):
@@ -482,6 +512,8 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         """Whether its own operations need to know where each record comes from."""
         return any(
             (isinstance(stage.output, StoreItems) and stage.output.with_origins)
-            or any(isinstance(operation, PlaceRecords) for operation in stage.operations)
+            or any(
+                isinstance(operation, PlaceRecords | DigestItems) for operation in stage.operations
+            )
             for stage in self.stages
         )

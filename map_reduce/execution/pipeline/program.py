@@ -123,7 +123,11 @@ class _StageProgram:
         if call is not None:
             seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
             self._managed = ManagedFunction(
-                call.function, call.policy.retry, per_item=call.policy.per_item, seeder=seeder
+                call.function,
+                call.policy.retry,
+                per_item=call.policy.per_item,
+                seeder=seeder,
+                is_dry=call.policy.is_dry,
             )
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
@@ -259,6 +263,10 @@ class _StageProgram:
     def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
         assert task.input is not None
         feed, end = self._stage.feeds[task.input], _end_of_chain(self._stage.output, task)
+        if isinstance(output := self._stage.output, plan.CountCalls):
+            assert self._managed is not None
+            needs_call = partial(self._managed.needs_call, output.has_batches)
+            return fusion.select(needs_call, feed.operations[0].label, end)
         later = self._stages[feed.input.stage - 1].later if feed.input.stage else None
         if later is None:
             return self._fuse(feed.operations, end, task, has_batches)
@@ -312,6 +320,15 @@ class _StageProgram:
                 return fusion.select, operation.function
             case plan.FlatMapItems() | plan.ApplyReadyMade():
                 return fusion.expand, operation.function
+            case plan.CallOnce():
+                from map_reduce.execution.pipeline.equal_items import make_answer
+
+                assert self._managed is not None
+                return fusion.transform, partial(make_answer, operation.step_method, self._managed)
+            case plan.DigestItems() | plan.NumberOccurrences():
+                from map_reduce.execution.pipeline.equal_items import make_marker
+
+                return fusion.transform, make_marker(operation, task.locate)
             case plan.CallItems():
                 assert self._managed is not None
                 return _FUSION_OF_METHODS[operation.method], self._managed
@@ -437,7 +454,7 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
         return fusion.AS_KEYS
     if isinstance(output, plan.CountItems):
         return fusion.AS_MARKS
-    if isinstance(output, plan.Shuffle | plan.StorePairs):
+    if isinstance(output, plan.Shuffle | plan.StorePairs | plan.StoreAtOrigins):
         return fusion.AS_PAIRS
     if isinstance(output, plan.StoreItems) and output.with_origins:
         return fusion.keyed_by(task.locate)

@@ -1,0 +1,64 @@
+"""Plans a step with ``dedupe`` as shuffles around an ordinary stage of calls.
+
+    items, stored with digests ──▶ the first of each digest ──▶ sort ──▶ calls
+                 │                                                         │ answers
+                 └──────────────────▶ group by digest ◀────────────────────┘
+                                             └──▶ sort ──▶ each item takes its copy
+
+Both sorts are by position. Items get their origins back after each, so errors name the right line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.flows import Flow, StageBuilder, merge
+from map_reduce.execution.pipeline import equal_items, plan
+
+PlanSort = Callable[[steps.SortStep, Flow, plan.ItemKey], Flow]
+
+
+def plan_calls_once(
+    builder: StageBuilder, sort: PlanSort, step: steps.Step, call: plan.CallItems, flow: Flow
+) -> Flow:
+    """Add the stages of a step, and return its items."""
+    helper = steps.SortStep(steps.DEDUPE, step.place, (), 0, False)
+
+    def in_order(items: Flow, to_record: Callable[..., object]) -> Flow:
+        records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))
+        return builder.cut(records, helper, plan.StoreAtOrigins(with_origins=True))
+
+    digested = builder.cut(builder.add(flow, helper, plan.DigestItems()), helper, plan.StoreItems())
+    occurrences = builder.add(digested, helper, plan.NumberOccurrences())
+    questions = in_order(
+        builder.cut(occurrences, helper, plan.FirstOfGroups()), equal_items.make_question
+    )
+    if call.batch_size:
+        batches = builder.add(questions, helper, plan.MapBatches(plan.keep_batch, call.batch_size))
+        joined = builder.add(batches, helper, plan.MapItems(equal_items.join_questions))
+        questions = builder.store(joined)
+    once = call_once(call, digested.feeds[0].input.stage)
+    calls = builder.add(questions, step, once)
+    answers = builder.add_stage(calls, plan.StoreItems())
+    if call.batch_size:
+        answers = builder.add(answers, helper, plan.FlatMapItems(equal_items.split_answers))
+    hand_out = builder.label(plan.FlatMapItems(equal_items.hand_out), helper)
+    handed = builder.cut(merge(answers, occurrences), helper, plan.CollectGroups((hand_out,)))
+    records = in_order(handed, equal_items.drop_position)
+    # With the label of the call, a replay of a bad record calls the user's function.
+    label = calls.feeds[0].operations[0].label
+    take = plan.FlatMapItems(equal_items.TakeAnswer(once.step_method), label=label)
+    feed = replace(records.feeds[0], operations=(take,))
+    return records._replace(feeds=(feed,), names=(f"copies for {step.name}",))
+
+
+def call_once(call: plan.CallItems, stage: int = 0) -> plan.CallOnce:
+    """Return the operation that gives the answers for a step."""
+    seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
+    method = "map_batches" if call.batch_size else call.method
+    return plan.CallOnce(
+        call.function, call.policy, "map", 0, seeder, method, stage, label=call.label
+    )

@@ -1,0 +1,144 @@
+"""Implements ``estimate``: counts the calls that a run of a pipeline would make.
+
+Each stage of calls gets a job, which is the real plan up to that stage. The stage is *dry*: it
+looks for each answer as a run does, and counts the record if there is none.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planner import Planned
+from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.execution.calls.function import ITEMS, MISSING_ITEMS
+from map_reduce.execution.pipeline import plan
+from map_reduce.job import Options
+from map_reduce.messages import StageInput
+
+_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+
+
+class StepEstimate(NamedTuple):
+    """The calls of one step. Its numbers are None if its input needs calls that are yet to come.
+
+    Attributes:
+        name: that of its function.
+        items: all items that the step gets.
+        different: the different ones among them, if the step has ``dedupe``.
+        cached: the items, or the different ones, whose results are in the cache.
+        calls: the calls that the next run makes, without retries. A batch is one call.
+        duration_s: the time that they take at the step's rate; None if it has none.
+        depends_on: the steps whose missing results hide the numbers.
+    """
+
+    name: str
+    items: int | None = None
+    different: int | None = None
+    cached: int | None = None
+    calls: int | None = None
+    duration_s: float | None = None
+    depends_on: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        if self.items is None or self.cached is None or self.calls is None:
+            earlier = " and ".join(self.depends_on)
+            return f"{self.name}: the number of calls is not known until {earlier} has its answers"
+        different = "" if self.different is None else f", {self.different:,} different"
+        cached = f"{self.cached:,} {'is' if self.cached == 1 else 'are'} in the cache"
+        time = f"; about {_round_time(self.duration_s)} at this rate" if self.duration_s else ""
+        calls = _count(self.calls, "call")
+        return f"{self.name}: {_count(self.items, 'item')}{different}; {cached}, so {calls}{time}"
+
+
+class Estimate(tuple[StepEstimate, ...]):
+    """An entry for each step with calls, in the order of the steps. It prints a line for each."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "\n".join(map(str, self)) or (
+            "no step has calls; give one an argument such as concurrency, rate or dedupe"
+        )
+
+
+def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -> Estimate:
+    """Run what comes before each stage of calls, if that needs no call. Raises as a run does."""
+    stages = dict(enumerate(planned.plan.stages, 1))
+    needs: dict[int, set[int]] = {}
+    found: dict[int, StepEstimate] = {}
+    for number, stage in stages.items():
+        needs[number] = {number}.union(*(needs[earlier] for earlier in _list_inputs(stage)))
+        if (call := stage.call) is None:
+            continue
+        method, _, name = call.label.text.rpartition(") at ")[0].partition("(")
+        if missing := [one.name for n, one in found.items() if n in needs[number] and one.calls]:
+            found[number] = StepEstimate(name, depends_on=tuple(missing))
+            continue
+        output = plan.CountCalls(has_batches=method.endswith("map_batches"))
+        dry = _plan_dry_run(runner, planned, needs[number], output)
+        handle = runner.start(dry, options, f"estimate for {stage.name}")
+        try:
+            calls, progress, counters = handle.count(), handle.progress.stages, handle.counters
+        finally:
+            handle.release()
+        items, different = counters.get(ITEMS, 0), None
+        cached = items - counters.get(MISSING_ITEMS, 0)
+        if isinstance(call, plan.CallOnce):
+            items, different = progress[call.stage - 1].items, items
+        duration_s = calls / call.policy.rate_per_s if call.policy.rate_per_s else None
+        found[number] = StepEstimate(name, items, different, cached, calls, duration_s)
+    return Estimate(found.values())
+
+
+def has_earlier_calls(last: steps.Step) -> bool:
+    """Whether a ``limit`` or a ``persist`` would make calls if it ran as a job of its own."""
+    after_calls: set[steps.Step] = set()
+    for step in steps.in_running_order(last):
+        is_call = isinstance(getattr(step, "operation", None), plan.CallItems)
+        has_run = isinstance(step, steps.PersistStep) and step.persisted.handle is not None
+        if (is_call or not after_calls.isdisjoint(step.inputs)) and not has_run:
+            after_calls.add(step)
+    return any(isinstance(step, steps.LimitStep | steps.PersistStep) for step in after_calls)
+
+
+def _list_inputs(stage: plan.PlannedStage) -> Iterator[int]:
+    for read in (feed.input for feed in stage.feeds):
+        yield from filter(None, (read.stage, read.unless_broadcast, *read.broadcasts))
+
+
+def _plan_dry_run(
+    runner: PipelineRunner, planned: Planned, needed: set[int], output: plan.CountCalls
+) -> Planned:
+    """Return a plan with only these stages. The others read nothing, so that all keep their
+    numbers."""
+    nothing = plan.Feed(StageInput(source=len(planned.sources)))
+    stages = [
+        _without_calls(stage)
+        if number in needed
+        else plan.PlannedStage("not needed", (nothing,), plan.StoreItems())
+        for number, stage in enumerate(planned.plan.stages[: max(needed)], 1)
+    ]
+    stages[-1] = replace(stages[-1], output=output)
+    return Planned(plan.PipelinePlan(tuple(stages)), (*planned.sources, runner.open_source([])))
+
+
+def _without_calls(stage: plan.PlannedStage) -> plan.PlannedStage:
+    if (call := stage.call) is None:
+        return stage
+    policy = replace(call.policy, concurrency=0, rate_per_s=0.0, calls_max=None, is_dry=True)
+    feed = replace(stage.feeds[0], operations=(replace(call, policy=policy),))
+    return replace(stage, feeds=(feed,))
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _round_time(time_s: float) -> str:
+    unit, unit_s = next((pair for pair in _UNITS if time_s >= 2 * pair[1]), _UNITS[-1])
+    return _count(math.ceil(round(time_s / unit_s, 3)) or 1, unit)

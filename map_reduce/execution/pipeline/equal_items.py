@@ -1,0 +1,105 @@
+"""Lets the equal items of a step with ``dedupe`` share a call (``client/pipeline/dedupe.py``).
+
+Items are equal if the cache would take them as equal: their contents and types are the same. An
+*answer* is the pickled result of a call, so each item gets a copy of its own.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from map_reduce.execution.pipeline import fusion, placed_items, plan
+from map_reduce.execution.placed import Placed, without_place
+from map_reduce.execution.progress import RecordPlace
+from map_reduce.fingerprints.fingerprint import fingerprint_items
+from map_reduce.pickling import dumps
+
+
+class EqualItemError(Exception):
+    """The call for an equal item has failed, so this one is left out too."""
+
+
+class Occurrence(NamedTuple):
+    """An item, which can have a place, with its position among the items of its step."""
+
+    position: int
+    digest: str
+    origin: RecordPlace
+    item: Any
+
+
+def digest_item(item: Any) -> str:
+    return fingerprint_items([without_place(item)]).digest.hex()
+
+
+def make_marker(
+    operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordPlace]
+) -> fusion.ItemFunction:
+    """Return the function of an operation that needs to know the record that is being mapped."""
+    if isinstance(operation, plan.DigestItems):
+        return lambda item: (digest_item(item), locate(), item)
+    return lambda digested: (digested[0], Occurrence(locate()[2], *digested))
+
+
+def make_question(first: Occurrence) -> tuple[RecordPlace, Placed]:
+    """Return the record for a call. Its digest is its place, so it decides the random numbers."""
+    return first.origin, Placed(first.digest, without_place(first.item))
+
+
+def join_questions(questions: list[Placed]) -> Placed:
+    """Return the record for the call of a batch."""
+    return Placed(" ".join(one.place for one in questions), [one.item for one in questions])
+
+
+def split_answers(answered: Any) -> list[tuple[str, bytes]]:
+    """Return the digest and the answer of each item of a batch."""
+    return [*zip(answered.place.split(), answered.item, strict=True)]
+
+
+def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes | list[bytes]:
+    result = function(item)
+    if method == "map_batches":
+        return [*map(dumps, result)]
+    if method == "flat_map":
+        return dumps([*fusion.iterate_results(result)])
+    return dumps(bool(result) if method == "filter" else result)
+
+
+def hand_out(group: tuple[str, Iterable[Any]]) -> Iterator[tuple[int, RecordPlace, Placed]]:
+    """Yield a record for each item of a group, which begins with its answer if there is one.
+
+    Without one, the first item is a bad record already. The others become one in ``TakeAnswer``.
+    """
+    values = iter(group[1])
+    first = next(values)
+    answer = None if isinstance(first, Occurrence) else first
+    for position, _, origin, item in values:
+        yield position, origin, with_answer(item, answer)
+
+
+def with_answer(item: Any, answer: bytes | None) -> Placed:
+    """Return a record in which people see only the item."""
+    carried: Any = (item.place if type(item) is Placed else None, answer)
+    return Placed(carried, without_place(item))
+
+
+def drop_position(handed: tuple[int, RecordPlace, Placed]) -> tuple[RecordPlace, Placed]:
+    return handed[1:]
+
+
+class TakeAnswer(plan.PlanFunction, frozen=True):
+    """Gives the items that the step makes of a record with an answer."""
+
+    method: str
+
+    def __call__(self, record: Any) -> list[Any]:
+        (place, answer), item = record
+        if answer is None:
+            raise EqualItemError("the call for an equal item has failed, and dedupe is on")
+        result = pickle.loads(answer)
+        if self.method == "flat_map":
+            return result if place is None else [*placed_items.place_parts(place, result)]
+        items = [result] if self.method != "filter" else [item] if result else []
+        return items if place is None else [Placed(place, one) for one in items]

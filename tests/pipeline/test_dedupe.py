@@ -1,0 +1,175 @@
+"""``dedupe=True`` and ``estimate()``: both are judged by the calls that are really made."""
+
+import os
+import random
+import re
+import uuid
+from functools import partial
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from map_reduce import Options, ServerInterface, origin
+from map_reduce.errors import ConfigError, UserCodeError
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
+
+WORDS = ["b", "aa", "b", "ccc", "aa", "b", "dddd"]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MR_CACHE_FOLDER", str(tmp_path_factory.mktemp("cache")))
+        with ServerInterface(slots=2) as server:
+            yield server
+
+
+def logged(log, function, item):
+    with open(log, "a") as file:
+        file.write(f"{item!r}\n")
+    return function(item)
+
+
+class Calls:
+    """Counts the calls of the functions that it has wrapped."""
+
+    def __init__(self, folder):
+        self.log = Path(folder) / uuid.uuid4().hex
+
+    def of(self, function):
+        return partial(logged, os.fspath(self.log), function)
+
+    def take(self):
+        self.log.touch()
+        lines = self.log.read_text().splitlines()
+        self.log.unlink()
+        return lines
+
+
+@pytest.fixture
+def calls(tmp_path):
+    return Calls(tmp_path)
+
+
+@pytest.mark.parametrize("options", [Options(), Options(seed=1, cache=True)], ids=["plain", "seed"])
+@pytest.mark.parametrize(
+    ("method", "function", "expected"),
+    [
+        ("map", len, [*map(len, WORDS)]),
+        ("filter", partial(re.match, "[ab]"), ["b", "aa", "b", "aa", "b"]),
+        ("flat_map", iter, [*"".join(WORDS)]),
+    ],
+    ids=["map", "filter", "flat_map"],
+)
+def test_equal_items_are_called_once(server, calls, method, function, expected, options):
+    items = getattr(server.read(WORDS, options=options), method)(calls.of(function), dedupe=True)
+    assert items.map(lambda item: item).collect() == expected
+    assert sorted(calls.take()) == sorted(map(repr, set(WORDS)))
+
+
+def test_each_item_has_its_own_copy_and_origin(server):
+    def add_origin(letters):
+        letters.append(origin().number)
+        return letters
+
+    items = server.read(["a b", "a a"]).flat_map(str.split).map(list, dedupe=True)
+    assert items.map(add_origin).collect() == [["a", 0], ["b", 0], ["a", 1], ["a", 1]]
+
+
+def test_items_of_different_types_are_different(server):
+    items = [1, 1.0, True, {"a": [1]}, {"a": [1]}, None]
+    assert [*server.map(repr, items, dedupe=True)] == [*map(repr, items)]
+
+
+def test_every_item_of_a_failed_call_is_a_bad_record(server, calls):
+    items = ["1", "x", "1", "x", "x"]
+    numbers = server.read(items, options=Options(on_bad_record="skip")).map(
+        calls.of(int), dedupe=True
+    )
+    handle = numbers.start()
+    assert handle.result() == [1, 1]
+    assert [record.record for record in handle.bad_records()] == ["x"] * 3
+    assert sorted(calls.take()) == ["'1'", "'x'"]
+    with pytest.raises(UserCodeError, match=r"step 1, map\(int\) at test_dedupe.*item 1"):
+        server.read(items).map(int, dedupe=True).collect()
+
+
+def test_take_calls_few_items_and_each_once(server, calls):
+    numbers = server.read([0] * 5 + [1, 0, 1] + [*range(2, 500)]).map(calls.of(abs), dedupe=True)
+    assert numbers.filter(bool).take(3) == [1, 1, 2]
+    assert len(made := calls.take()) == len(set(made)) < 20
+
+
+def test_take_draws_the_same_numbers_as_collect(server):
+    drawn = server.read(WORDS, options=Options(seed=1)).map(lambda _: random.random(), dedupe=True)
+    assert drawn.take(4) == drawn.collect()[:4]
+
+
+@pytest.mark.parametrize("options", [Options(), Options(seed=1, cache=True)], ids=["plain", "seed"])
+def test_batches_have_only_different_items(server, calls, options):
+    function = calls.of(partial(map, len))
+    lengths = server.read(WORDS, options=options).map_batches(function, 3, dedupe=True)
+    assert lengths.estimate()[0][1:5] == (7, 4, 0, 2)
+    assert lengths.collect() == [*map(len, WORDS)]
+    assert sorted(calls.take()) == ["['b', 'aa', 'ccc']", "['dddd']"]
+    assert lengths.take(5) == [*map(len, WORDS[:5])]
+    more = server.read(["new", *WORDS], options=options).map_batches(function, 3, dedupe=True)
+    assert more.estimate()[0][1:5] == ((8, 5, 4, 1) if options.cache else (8, 5, 0, 2))
+
+
+def test_wrong_uses_are_refused(server):
+    with pytest.raises(ConfigError, match="True or False"):
+        server.read(WORDS).map(len, dedupe="yes")
+    with pytest.raises(ConfigError, match=r"list\(items\)"):
+        server.map(len, iter(WORDS), dedupe=True)
+
+
+def test_estimate_prints_what_is_known(server, calls):
+    lengths = server.read(WORDS).map(calls.of(len), rate="1/min", dedupe=True)
+    other = server.read([1]).map(abs, retry=2)
+    assert str(lengths.map(str, retry=2).concat(other).estimate()).splitlines() == [
+        "logged: 7 items, 4 different; 0 are in the cache, so 4 calls; "
+        "about 4 minutes at this rate",
+        "str: the number of calls is not known until logged has its answers",
+        "abs: 1 item; 0 are in the cache, so 1 call",
+    ]
+    assert lengths.persist().limit(2).estimate()[0].items == 7
+    assert calls.take() == []
+
+
+EDITS = st.fixed_dictionaries(
+    {
+        "numbers": st.lists(st.integers(0, 9), min_size=1, max_size=8),
+        "offset": st.integers(0, 1),
+        "function": st.sampled_from([abs, float]),
+        "dedupe": st.booleans(),
+    }
+)
+
+
+@settings(max_examples=max(3, settings().max_examples // 10), deadline=None)
+@given(first=EDITS, edits=st.lists(st.tuples(EDITS, st.integers(0, 3)), min_size=2, max_size=3))
+def test_estimate_equals_the_calls_of_the_next_run(server, tmp_path_factory, first, edits):
+    folder = tmp_path_factory.mktemp("calls")
+    logs, state = (Calls(folder), Calls(folder)), dict(first)
+    for edit, field in edits:
+        name = sorted(edit)[field]
+        state[name] = edit[name]
+        # Without dedupe, an item can get the answer that an equal one has just stored.
+        numbers = state["numbers"] if state["dedupe"] else [*dict.fromkeys(state["numbers"])]
+        results = (
+            server.read(numbers, options=Options(cache=True))
+            .map(state["offset"].__add__)
+            .map(logs[0].of(state["function"]), retry=2, dedupe=state["dedupe"])
+            .map(logs[1].of(repr), dedupe=True)
+        )
+        estimate = results.estimate()
+        assert [log.take() for log in logs] == [[], []]
+        assert results.collect() == [repr(state["function"](n + state["offset"])) for n in numbers]
+        made = [len(log.take()) for log in logs]
+        assert (estimate[0].items, estimate[0].calls) == (len(numbers), made[0])
+        assert estimate[1].calls == (None if made[0] else made[1])
+    assert [step.calls for step in results.estimate()] == [0, 0]
