@@ -161,6 +161,7 @@ class Node:
             self.repair = parts.repair.blocks
             self._answers = self._answer_table()
             self._start(join, found)
+            self._closers.callback(self.stop_calls)  # first, while answers can still be stored
         except BaseException:
             self.close()
             raise
@@ -270,7 +271,6 @@ class Node:
 
     def close(self) -> None:
         """Leave the ring and end all parts, in the reverse order of their start."""
-        self._closers.callback(self.stop_calls)
         self._closers.close()
 
     def stop_calls(self) -> None:
