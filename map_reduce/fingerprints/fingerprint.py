@@ -11,7 +11,14 @@ from map_reduce.fingerprints import declared, process
 from map_reduce.fingerprints.packages import digest_packages
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.sources import MODULE_PART, digest_modules
-from map_reduce.fingerprints.walk import ROLE_PART, SHARING_PART, UNKNOWN_PART, NameWalk, Walk
+from map_reduce.fingerprints.walk import (
+    ROLE_PART,
+    SHARING_PART,
+    UNKNOWN_PART,
+    ContentWalk,
+    NameWalk,
+    Walk,
+)
 from map_reduce.job import Cache
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling.ownership import project_folder
@@ -90,11 +97,15 @@ def _digest_values(values: Any) -> dict[str, bytes]:
     return {_VALUES_PART: _combine(parts), **unknown}
 
 
-def fingerprint_items(items: Sequence[Any]) -> Fingerprint:
-    """Return the fingerprint of a chunk of input, with the code of the user's classes in it."""
-    walk = Walk(is_input=True)
+def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Fingerprint:
+    """Return the fingerprint of a chunk of input.
+
+    Args:
+        with_code: whether the code of the classes in it counts, and the versions of their packages.
+    """
+    walk = (Walk if with_code else ContentWalk)(is_input=True)
     walk.add_part("the items", items if isinstance(items, DataFrameRows) else list(items))
-    parts = _complete(walk)
+    parts = _complete(walk) if with_code else walk.finish()
     return Fingerprint(_combine(parts), parts, walk.list_tokens())
 
 

@@ -350,6 +350,15 @@ class Walk(ValueDigester):
         )
 
 
+class ContentWalk(Walk):
+    """Digests items, and knows the classes in them by their names."""
+
+    def describe_definition(self, value: Any) -> tuple[Any, ...]:
+        if issubclass(type(value), type):
+            return (_qualify(first_name_of(str(value.__module__)), value.__qualname__),)
+        return super().describe_definition(value)
+
+
 class NameWalk(Walk):
     """Knows the user's functions and classes by their names, and by the values they were made with.
     This tells jobs apart whose code a version stands for.

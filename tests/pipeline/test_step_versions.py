@@ -59,6 +59,16 @@ def test_an_edit_costs_no_call_and_is_named_until_the_version_changes(read, vers
         assert run("new ", version + "2") == ["new a"]
 
 
+@pytest.mark.parametrize("method", ["map", "map_batches"])
+def test_an_edit_to_the_class_of_the_items_costs_no_call(read, calls, version, method):
+    ask = calls.noting("ask")
+    for word in "old", "new":
+        review = define(f"class Review(int):\n def show(self): return '{word}'")
+        asked = getattr(read([review(1)], options=CACHE), method)(ask, version=version)
+        assert asked.map(lambda one: one.show()).collect() == [word]
+    assert calls.count("ask") == 1
+
+
 def test_other_steps_follow_their_code_and_cost_no_call(read, calls, version):
     ask = partial(calls.noting("ask", lambda text, model: text.upper()), "cat")
     texts = read(["a", "", "b"], options=CACHE)

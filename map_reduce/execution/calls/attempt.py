@@ -144,7 +144,12 @@ class AttemptCalls:
             of_attempts = JournalIndex(self._local.journals, tokens)
             stack.callback(of_attempts.close)
         has_cache = bool(self._calls.limits.cache_key)
-        return EarlierCalls(of_attempts, _state.cached_calls, has_cache=has_cache)
+        return EarlierCalls(
+            of_attempts,
+            _state.cached_calls,
+            has_cache=has_cache,
+            has_version=self._managed.has_version,
+        )
 
     def _create_dispatcher(self) -> Dispatcher:
         order, work = self._order, self._work

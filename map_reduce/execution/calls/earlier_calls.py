@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
@@ -18,14 +19,21 @@ class EarlierCalls:
         of_attempts: those of earlier attempts at its split.
         of_runs: those in the cache.
         has_cache: whether the job has one, so that its records need digests.
+        has_version: whether the step has one, which also stands for the classes in its items.
     """
 
     def __init__(
-        self, of_attempts: JournalIndex | None, of_runs: JournalIndex | None, *, has_cache: bool
+        self,
+        of_attempts: JournalIndex | None,
+        of_runs: JournalIndex | None,
+        *,
+        has_cache: bool,
+        has_version: bool,
     ) -> None:
         self._of_attempts = of_attempts
         self._of_runs = of_runs
         self._has_cache = has_cache
+        self._fingerprint = partial(fingerprint_items, with_code=not has_version)
         self._origin: Origin | None = None
         self._occurrences: Counter[bytes] = Counter()  # of equal records from that origin
 
@@ -33,7 +41,7 @@ class EarlierCalls:
         """Give a record its earlier outcome, if it has one. Call this for each record in turn."""
         if self._has_cache:
             known_by = [call.item, call.seed] if call.seed else [call.item]
-            call.digest = fingerprint_items(known_by).digest
+            call.digest = self._fingerprint(known_by).digest
         if self._origin != call.origin:
             self._origin = call.origin
             self._occurrences.clear()
@@ -49,7 +57,7 @@ class EarlierCalls:
         """Give each item of a batch its earlier result. Returns whether all have one."""
         missing = []
         for part in call.parts:
-            part.digest = fingerprint_items(["item of a batch", part.item, call.job_seed]).digest
+            part.digest = self._fingerprint(["item of a batch", part.item, call.job_seed]).digest
             indexes, occurrence = (self._of_attempts, self._of_runs), self._count(part)
             if not any(self._restore_from(index, part, occurrence) for index in indexes):
                 missing.append(part)

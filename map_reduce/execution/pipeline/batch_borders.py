@@ -34,4 +34,8 @@ def cut_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
 
 def _choose_length(items: list[Any], size: int) -> int:
     lengths = range(size, (size - 1) // 2, -1)  # of equal items, the last one wins
-    return min(lengths, key=lambda length: fingerprint_items([items[length - 1]]).digest)
+    return min(lengths, key=lambda length: _digest(items[length - 1]))
+
+
+def _digest(item: Any) -> bytes:
+    return fingerprint_items([item], with_code=False).digest

@@ -126,6 +126,7 @@ class _StageProgram:
                 call.function,
                 call.policy.retry,
                 per_item=call.policy.per_item,
+                has_version=call.policy.version is not None,
                 seeder=seeder,
                 is_dry=call.policy.is_dry,
             )
