@@ -10,6 +10,9 @@ from map_reduce.messages import Tally
 
 EXAMPLE_CHARACTERS_MAX = 400
 
+_EQUAL_ITEM = "EqualItemError"
+"""The error of ``execution/pipeline/equal_items.py``, which only follows from another one."""
+
 _OPENINGS = {
     "records": "every record that was tried has failed: ",
     "keys": "every key that was tried has failed: ",
@@ -43,12 +46,15 @@ def _count(tally: Tally) -> str:
     counts = ((tally.records_skipped, "bad record"), (tally.keys_skipped, "key"))
     parts = [f"{count:,} {noun}{'s' * (count > 1)}" for count, noun in counts if count]
     verb = "was" if tally.records_skipped + tally.keys_skipped == 1 else "were"
-    return f"{' and '.join(parts)} {verb}"
+    copies = dict(tally.errors).get(_EQUAL_ITEM)
+    equal = f" ({copies:,} as equal to a failed item)" if copies else ""
+    return f"{' and '.join(parts)}{equal} {verb}"
 
 
 def _describe_most_frequent(tally: Tally) -> str:
     """Name the most frequent class of errors, with its most frequent text among those kept."""
-    kind, count = tally.errors[0] if tally.errors else ("", 0)  # earlier releases stored none
+    causes = (error for error in tally.errors if error[0] != _EQUAL_ITEM)
+    kind, count = next(causes, ("", 0))  # earlier releases stored none
     examples = [bad for bad in tally.skipped if (bad.kind or kind) == kind]
     times = "once" if count == 1 else f"{count:,} times"
     opening = "The most frequent error is" + (f" {kind} ({times})," if kind else "")

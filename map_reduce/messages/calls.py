@@ -27,6 +27,7 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
         calls_max: the most calls that begin in the run; None: no limit.
         calls_spent: how many of these earlier jobs of the run have used.
         step: the name of the step, for people.
+        items_stage: has all items of the step, if the stage gets only the different ones; else 0.
     """
 
     concurrency: Count = 0
@@ -35,6 +36,7 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     calls_max: Count | None = None
     calls_spent: Count = 0
     step: str = "map"
+    items_stage: Count = 0
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):

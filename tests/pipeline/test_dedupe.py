@@ -1,10 +1,12 @@
 """``dedupe=True`` and ``estimate()``: both are judged by the calls that are really made."""
 
+import itertools
 import os
 import random
 import re
 import uuid
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce import Options, ServerInterface, origin
-from map_reduce.errors import ConfigError, UserCodeError
+from map_reduce.errors import BadRecordsError, ConfigError, UserCodeError
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 
@@ -97,6 +99,30 @@ def test_every_item_of_a_failed_call_is_a_bad_record(server, calls):
         server.read(items).map(int, dedupe=True).collect()
 
 
+@pytest.mark.parametrize("run", [methodcaller("collect"), methodcaller("take", 2)], ids=repr)
+def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
+    def numbers(rule):
+        options = Options(on_bad_record=rule)
+        return server.read(["1", "x", "x", "x", "2"], options=options).map(int, dedupe=True)
+
+    with pytest.warns(match=r"3 bad records \(2 as equal .* ValueError \(once\), as at item 1"):
+        assert run(numbers("skip:3")) == [1, 2]
+    with pytest.raises(BadRecordsError):
+        run(numbers("skip:2"))
+
+
+def test_a_share_of_bad_records_is_one_of_all_items(server):
+    options = Options(on_bad_record="skip:10%")
+    assert server.read(["1"] * 19 + ["x"], options=options).map(int, dedupe=True).count() == 19
+    with pytest.raises(BadRecordsError, match="3 of 20 records"):
+        server.read(["1"] * 17 + [*"xyz"], options=options).map(int, dedupe=True).count()
+
+
+def test_server_map_needs_one_length_and_limits_the_different_items(server):
+    powers = server.map(pow, [2, 3, 2, 3], itertools.repeat(2), dedupe=True, calls_max=2)
+    assert [*powers] == [4, 9, 4, 9]
+
+
 def test_take_calls_few_items_and_each_once(server, calls):
     numbers = server.read([0] * 5 + [1, 0, 1] + [*range(2, 500)]).map(calls.of(abs), dedupe=True)
     assert numbers.filter(bool).take(3) == [1, 1, 2]
@@ -136,7 +162,9 @@ def test_estimate_prints_what_is_known(server, calls):
         "str: the number of calls is not known until logged has its answers",
         "abs: 1 item; 0 are in the cache, so 1 call",
     ]
-    assert lengths.persist().limit(2).estimate()[0].items == 7
+    assert "7 items, 4 different; 0 are in the cache, so at most 4 calls" in str(
+        lengths.persist().limit(2).estimate()
+    )
     assert calls.take() == []
 
 

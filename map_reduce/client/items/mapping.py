@@ -88,7 +88,7 @@ def map_items(
 
         # Only the cache lets a job know the answers of an earlier one.
         is_one_job = bool(policy and policy.dedupe and not options.cache)
-        if is_one_job and length is None:
+        if is_one_job and not any(isinstance(iterable, Sized) for iterable in iterables):
             raise ConfigError(
                 f"{name}: dedupe=True needs all items at once, and these have no length; pass "
                 "list(items), or options=Options(cache=True)"

@@ -34,6 +34,7 @@ class StepEstimate(NamedTuple):
         calls: the calls that the next run makes, without retries. A batch is one call.
         duration_s: the time that they take at the step's rate; None if it has none.
         depends_on: the steps whose missing results hide the numbers.
+        is_limited: whether a ``limit`` follows, so that the run can need fewer calls.
     """
 
     name: str
@@ -43,6 +44,7 @@ class StepEstimate(NamedTuple):
     calls: int | None = None
     duration_s: float | None = None
     depends_on: tuple[str, ...] = ()
+    is_limited: bool = False
 
     def __str__(self) -> str:
         if self.items is None or self.cached is None or self.calls is None:
@@ -51,7 +53,7 @@ class StepEstimate(NamedTuple):
         different = "" if self.different is None else f", {self.different:,} different"
         cached = f"{self.cached:,} {'is' if self.cached == 1 else 'are'} in the cache"
         time = f"; about {_round_time(self.duration_s)} at this rate" if self.duration_s else ""
-        calls = _count(self.calls, "call")
+        calls = ("at most " if self.is_limited and self.calls else "") + _count(self.calls, "call")
         return f"{self.name}: {_count(self.items, 'item')}{different}; {cached}, so {calls}{time}"
 
 
@@ -70,9 +72,13 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
     """Run what comes before each stage of calls, if that needs no call. Raises as a run does."""
     stages = dict(enumerate(planned.plan.stages, 1))
     needs: dict[int, set[int]] = {}
-    found: dict[int, StepEstimate] = {}
+    limited: set[int] = set()
     for number, stage in stages.items():
         needs[number] = {number}.union(*(needs[earlier] for earlier in _list_inputs(stage)))
+        if isinstance(stage.output, plan.StoreItems) and stage.output.limit is not None:
+            limited |= needs[number]
+    found: dict[int, StepEstimate] = {}
+    for number, stage in stages.items():
         if (call := stage.call) is None:
             continue
         method, _, name = call.label.text.rpartition(") at ")[0].partition("(")
@@ -91,7 +97,9 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
         if isinstance(call, plan.CallOnce):
             items, different = progress[call.stage - 1].items, items
         duration_s = calls / call.policy.rate_per_s if call.policy.rate_per_s else None
-        found[number] = StepEstimate(name, items, different, cached, calls, duration_s)
+        found[number] = StepEstimate(
+            name, items, different, cached, calls, duration_s, is_limited=number in limited
+        )
     return Estimate(found.values())
 
 

@@ -174,15 +174,15 @@ class _Preview:
 
         stage, once, size = self._stages[number], call_once(call), call.batch_size
         feed, take = Feed(stage.feeds[0].input, (once,)), equal_items.TakeAnswer(once.step_method)
-        calling, answers = (
-            replace(stage, feeds=(feed,), output=StoreItems()),
-            dict[str, bytes | None](),
-        )
+        calling = replace(stage, feeds=(feed,), output=StoreItems())
+        answers: dict[str, bytes | None] = {}
         for taken, origins, items in self._read_earlier(number, feed.input.stage):
             origins = origins or [("", "", taken + at) for at in range(len(items))]
-            digests, questions = [*map(equal_items.digest_item, items)], []
+            digests, questions, repeated = [*map(equal_items.digest_item, items)], [], []
             for digest, origin, item in zip(digests, origins, items, strict=True):
-                if digest not in answers:
+                if digest in answers:
+                    repeated.append((digest, origin, item))
+                else:
                     answers[digest] = None
                     first = equal_items.Occurrence(0, digest, origin, item)
                     questions.append(equal_items.make_question(first))
@@ -193,11 +193,22 @@ class _Preview:
                     places, records = [], [*map(equal_items.join_questions, batches)]
                 split = _as_split(taken, places, records)
                 handle = self._submit(calling, _Round(feed, (split,)), None)
-                self._tallies[number, taken] = handle.id, handle._take_over_left_out()
+                self._tallies[number, 2 * taken] = handle.id, handle._take_over_left_out()
                 calling = _after_calls(calling, handle)
                 for answered in _first_items(handle, None):
                     answers.update(equal_items.split_answers(answered) if size else [answered])
                 self._options = _with_skips_left(self._options, handle.skipped_total)
+            if failed := [one for one in repeated if answers[one[0]] is None]:
+                # A job makes bad records of them, so that they count and can be listed.
+                records = [equal_items.with_answer(item, None) for _, _, item in failed]
+                split = _as_split(taken, [origin for _, origin, _ in failed], records)
+                copies = Feed(feed.input, (FlatMapItems(take, label=call.label),))
+                handle = self._submit(
+                    replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
+                )
+                self._tallies[number, 2 * taken + 1] = handle.id, handle._take_over_left_out()
+                self._options = _with_skips_left(self._options, handle.skipped_total)
+                handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if (answer := answers[digest]) is not None:

@@ -70,7 +70,7 @@ class BatchCall(RecordCall):
         if len(results) != len(self.missing):
             raise ValueError(
                 f"the function got {len(self.missing):,} items and returned {len(results):,}. With "
-                "per_item=True it must return one result for each item, in the same order"
+                "per_item or dedupe, it must return one result for each item, in the same order"
             )
         return results
 

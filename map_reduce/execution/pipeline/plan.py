@@ -484,21 +484,24 @@ class PlannedStage(msgspec.Struct, frozen=True):
             keeps_origins=stores.with_origins,
             reverses=isinstance(output, SortGroups) and output.reverse,
             records_at_a_time=self.batch_size if stores.limit is None else 0,
-            calls=None if call is None else limits_of(call.policy, call.label.text),
+            calls=None if call is None else limits_of(call),
             joined_bytes=JOINED_BYTES if call is None and stores.limit is None else 0,
             reduces_quickly=is_quick
             and not isinstance(output, JoinGroups),  # it can multiply items
         )
 
 
-def limits_of(policy: CallPolicy, step: str) -> CallLimits:
-    """Return the part of a policy that a job's master needs."""
+def limits_of(call: CallItems) -> CallLimits:
+    """Return what a job's master needs to know of a step with calls."""
+    policy = call.policy
+    stage = call.stage if isinstance(call, CallOnce) and call.step_method != "map_batches" else 0
     return CallLimits(
         policy.concurrency,
         policy.rate_per_s,
         calls_max=policy.calls_max,
         calls_spent=policy.calls_spent,
-        step=step,
+        step=call.label.text,
+        items_stage=stage,
     )
 
 

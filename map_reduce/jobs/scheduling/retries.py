@@ -150,7 +150,7 @@ class RetryPolicy:
         records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         for whole, skipped, total, what in (
-            (mapped, records_skipped, ledger.records, "records"),
+            (mapped, records_skipped, ledger.stage.step_items or ledger.records, "records"),
             (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
             if whole and skipped > rules.skips_share_max * total:

@@ -187,6 +187,7 @@ class StageSequence:
         each_bytes = STORED_PARTITION_BYTES if stage.samples else PARTITION_INPUT_BYTES
         shuffled = partitions_for(len(splits), plan.slots, input_bytes, each_bytes)
         partitions = 1 if stage.is_map_only else shuffled
+        items_stage = 0 if stage.calls is None else stage.calls.items_stage
         tasks = StageTasks(
             self.number,
             stage.is_map_only,
@@ -201,6 +202,7 @@ class StageSequence:
             streams=self._streams(stage),
             is_open=plan.is_open,
             has_loop=plan.has_loop,
+            step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         return replace(spec, plan=None, **changes), tasks

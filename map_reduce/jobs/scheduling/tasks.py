@@ -55,6 +55,7 @@ class StageTasks(NamedTuple):
         is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
             stages read such an output.
         streams, is_open, has_loop: as in ``StagePlan``.
+        step_items: the number of items of its step, if it gets only the different ones; else 0.
     """
 
     number: int = 0
@@ -70,6 +71,7 @@ class StageTasks(NamedTuple):
     streams: bool = False
     is_open: bool = False
     has_loop: bool = False
+    step_items: int = 0
 
 
 NO_STAGE = StageTasks()
