@@ -146,6 +146,10 @@ def test_batches_have_only_different_items(server, calls, options):
     assert more.estimate()[0][1:5] == ((8, 5, 4, 1) if options.cache else (8, 5, 0, 2))
 
 
+def test_the_results_of_batches_can_be_the_items(server):
+    assert server.read(WORDS).map_batches(list, 3).map(str, dedupe=True).collect() == WORDS
+
+
 def test_wrong_uses_are_refused(server):
     with pytest.raises(ConfigError, match="True or False"):
         server.read(WORDS).map(len, dedupe="yes")

@@ -31,6 +31,8 @@ def plan_calls_once(
         records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))
         return builder.cut(records, helper, plan.StoreAtOrigins(with_origins=True))
 
+    if flow.follows_batch:  # the items of a batch have no origins until they are stored
+        flow = builder.store(flow)
     digested = builder.cut(builder.add(flow, helper, plan.DigestItems()), helper, plan.StoreItems())
     occurrences = builder.add(digested, helper, plan.NumberOccurrences())
     questions = in_order(
