@@ -34,6 +34,11 @@ class WithRecordKey:
     function: Callable[[Any, Any], Any]
     key_is_path: bool
 
+    @property
+    def name(self) -> str | None:
+        """What messages call its step."""
+        return getattr(self.function, "__name__", None)
+
     def __call__(self, record: Any) -> Any:
         place = origin()
         return self.function(place.file if self.key_is_path else place.number, record)

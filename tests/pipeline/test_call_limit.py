@@ -3,11 +3,14 @@
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 
 import pytest
+from waiting import eventually
 
 from map_reduce import Cache, Options, Retry, reducers
+from map_reduce.cli import main
 from map_reduce.client.items import windows
 from map_reduce.errors import CallLimitError
 
@@ -40,6 +43,32 @@ def test_a_run_uses_the_whole_limit_and_the_next_one_needs_exactly_the_rest(read
     assert calls.count("ask") == 35
     assert asked.collect() == [*range(70)]
     assert calls.count("ask") == 70
+
+
+def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
+    def answer(n):
+        if n == 5 and not (tmp_path / "waiting").exists():
+            (tmp_path / "waiting").touch()
+            threading.Event().wait(60)
+        return n
+
+    numbers = read(range(8), options=Options(cache=True))
+    asked = numbers.map(calls.noting("ask", answer), concurrency=1)
+    job = asked.start()
+    eventually((tmp_path / "waiting").exists)
+    job.cancel()
+    assert asked.collect() == [*range(8)]
+    assert calls.count("ask") == 9
+
+
+def test_the_flag_limits_a_run_and_names_the_function(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "lines.txt").write_text("a\nb\nc\n")
+    (tmp_path / "paid.py").write_text("def ask(number, line): return [(line, 1)]")
+    command = ["run", "lines.txt", "--map", "paid.py:ask", "--calls-max", "2", "--cache"]
+    assert main(command) == 1
+    assert "flat_map(ask) at the command line needs more calls than" in capsys.readouterr().err
+    assert main(command) == 0
 
 
 def test_retries_of_a_job_count(server, calls):

@@ -69,6 +69,17 @@ def test_an_edit_to_the_class_of_the_items_costs_no_call(read, calls, version, m
     assert calls.count("ask") == 1
 
 
+def test_with_a_seed_only_a_new_item_or_another_seed_costs_calls(read, calls, version):
+    def count_calls(texts):
+        texts.map(ask, version=version).collect()
+        return calls.count("ask")
+
+    ask, seeded = calls.noting("ask"), Options(cache=True, seed=1)
+    assert count_calls(read(["a", "b"], options=seeded)) == 2
+    assert count_calls(read(["new", "a", "b"], options=seeded).filter(bool)) == 3
+    assert count_calls(read(["a", "b"], options=Options(cache=True, seed=2))) == 5
+
+
 def test_other_steps_follow_their_code_and_cost_no_call(read, calls, version):
     ask = partial(calls.noting("ask", lambda text, model: text.upper()), "cat")
     texts = read(["a", "", "b"], options=CACHE)

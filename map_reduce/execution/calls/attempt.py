@@ -144,12 +144,7 @@ class AttemptCalls:
             of_attempts = JournalIndex(self._local.journals, tokens)
             stack.callback(of_attempts.close)
         has_cache = bool(self._calls.limits.cache_key)
-        return EarlierCalls(
-            of_attempts,
-            _state.cached_calls,
-            has_cache=has_cache,
-            has_version=self._managed.has_version,
-        )
+        return EarlierCalls(self._managed, of_attempts, _state.cached_calls, has_cache=has_cache)
 
     def _create_dispatcher(self) -> Dispatcher:
         order, work = self._order, self._work
@@ -186,8 +181,6 @@ class AttemptCalls:
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, without_place(record))
         if (seeder := self._managed.seeder) is not None:
-            if isinstance(call, BatchCall):
-                call.job_seed = seeder.seed
             call.seed = seeder.name_call(record.place)
             if self._calls.limits.concurrency <= 1:
                 call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)

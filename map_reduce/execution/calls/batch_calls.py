@@ -15,12 +15,10 @@ class BatchCall(RecordCall):
     """A batch of ``map_batches(per_item=True)``. Its function gets only the missing items.
 
     Attributes:
-        job_seed: stands for ``seed`` in the digests of items, since that depends on the batch.
         parts: one for each item.
         missing: the parts that no journal has.
     """
 
-    job_seed: int | None = None
     parts: list[RecordCall] = field(init=False)
     missing: list[RecordCall] = field(init=False)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
 
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.fingerprints.fingerprint import fingerprint_items
@@ -15,33 +15,36 @@ from map_reduce.fingerprints.fingerprint import fingerprint_items
 class EarlierCalls:
     """The journals that one attempt can use.
 
+    A record is known by its content, the code of its classes, and the seed of its call, which
+    depends on its place. Under a version, only its content and the seed of the job count.
+
     Args:
         of_attempts: those of earlier attempts at its split.
         of_runs: those in the cache.
         has_cache: whether the job has one, so that its records need digests.
-        has_version: whether the step has one, which also stands for the classes in its items.
     """
 
     def __init__(
         self,
+        managed: ManagedFunction,
         of_attempts: JournalIndex | None,
         of_runs: JournalIndex | None,
         *,
         has_cache: bool,
-        has_version: bool,
     ) -> None:
+        self._has_version = managed.has_version
+        self._job_seed = None if managed.seeder is None else managed.seeder.seed
         self._of_attempts = of_attempts
         self._of_runs = of_runs
         self._has_cache = has_cache
-        self._fingerprint = partial(fingerprint_items, with_code=not has_version)
         self._origin: Origin | None = None
         self._occurrences: Counter[bytes] = Counter()  # of equal records from that origin
 
     def restore(self, call: RecordCall) -> bool:
         """Give a record its earlier outcome, if it has one. Call this for each record in turn."""
         if self._has_cache:
-            known_by = [call.item, call.seed] if call.seed else [call.item]
-            call.digest = self._fingerprint(known_by).digest
+            seed = self._job_seed if self._has_version else call.seed
+            call.digest = self._digest([call.item, seed] if call.seed else [call.item])
         if self._origin != call.origin:
             self._origin = call.origin
             self._occurrences.clear()
@@ -57,7 +60,7 @@ class EarlierCalls:
         """Give each item of a batch its earlier result. Returns whether all have one."""
         missing = []
         for part in call.parts:
-            part.digest = self._fingerprint(["item of a batch", part.item, call.job_seed]).digest
+            part.digest = self._digest(["item of a batch", part.item, self._job_seed])
             indexes, occurrence = (self._of_attempts, self._of_runs), self._count(part)
             if not any(self._restore_from(index, part, occurrence) for index in indexes):
                 missing.append(part)
@@ -66,6 +69,9 @@ class EarlierCalls:
         if missing and self._restore_from(self._of_runs, whole, self._count(whole)):
             return call.split_result(whole) or call.ask_for(missing)
         return call.ask_for(missing)
+
+    def _digest(self, known_by: list[object]) -> bytes:
+        return fingerprint_items(known_by, with_code=not self._has_version).digest
 
     def _count(self, call: RecordCall) -> int:
         """Return how many equal records from its origin have come before this one."""

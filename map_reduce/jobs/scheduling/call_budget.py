@@ -148,7 +148,10 @@ class CallBudget:
         if self._limits.cache_key:
             text += "The answers so far are in the cache: run it again to go on, or raise calls_max"
         else:
-            text += "Raise calls_max; with Options(cache=True), each run goes on after the last one"
+            text += (
+                "Raise calls_max. With Options(cache=True) or --cache, the answers are kept, and "
+                "each run goes on after the last one"
+            )
         return Failure(CallLimitError.__name__, text)
 
     @property
