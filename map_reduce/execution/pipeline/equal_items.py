@@ -59,6 +59,7 @@ def split_answers(answered: Any) -> list[tuple[str, bytes]]:
 
 
 def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes | list[bytes]:
+    """Return the answer for an item, or those for the items of a batch."""
     result = function(item)
     if method == "map_batches":
         return [*map(dumps, result)]
