@@ -7,6 +7,7 @@ import os
 import random
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -78,8 +79,14 @@ def test_an_item_that_a_generator_changes_later_arrives_as_it_was(server):
 
 
 def test_an_endless_input_is_read_only_a_little_ahead_and_leaving_cancels(server):
+    def work(number):
+        # Batches are sized by time. Of calls that take none, one worker can make thousands while
+        # the other starts.
+        time.sleep(0.02)
+        return number
+
     numbers = itertools.count()
-    results = server.map(abs, numbers)
+    results = server.map(work, numbers)
     assert list(itertools.islice(results, 3)) == [0, 1, 2]
     assert next(numbers) < 1000
     results.close()
