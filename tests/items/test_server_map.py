@@ -7,7 +7,6 @@ import os
 import random
 import sys
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -78,15 +77,10 @@ def test_an_item_that_a_generator_changes_later_arrives_as_it_was(server):
     assert list(server.map(lambda row: row["n"], rows())) == list(range(500))
 
 
-def test_an_endless_input_is_read_only_a_little_ahead_and_leaving_cancels(server):
-    def work(number):
-        # Batches are sized by time. Of calls that take none, one worker can make thousands while
-        # the other starts.
-        time.sleep(0.02)
-        return number
-
-    numbers = itertools.count()
-    results = server.map(work, numbers)
+def test_an_endless_input_is_read_only_a_little_ahead_and_leaving_cancels(server, gate):
+    # Later calls wait: otherwise one worker can make thousands of them while the other starts.
+    wait, numbers = gate.waiter(), itertools.count()
+    results = server.map(lambda n: n if n < 3 else wait(), numbers)
     assert list(itertools.islice(results, 3)) == [0, 1, 2]
     assert next(numbers) < 1000
     results.close()
