@@ -17,7 +17,8 @@ from map_reduce.client.submission import submit
 from map_reduce.job import Job
 from map_reduce.util.ordering import in_order
 
-pytestmark = pytest.mark.long
+# A test runs 40 jobs, on rings that a whole run of the suite shares. WAIT_S limits each job.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 WAIT_S = 60
 
