@@ -31,6 +31,9 @@ from map_reduce.ssh_setup.requirements import (
 
 PACKAGE = Path(__file__).parents[1]
 
+NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "metrics", "joblib")
+"""The extras that nodes use. The others are for clients, other engines and development."""
+
 
 class HostRelease(NamedTuple):
     """The wheels for one platform.
@@ -39,12 +42,16 @@ class HostRelease(NamedTuple):
         name: the version, the digest of this library's code, and a checksum of all that is
             installed with it. So it changes whenever the content of the wheels does.
         differences: a sentence for each package that has another version on this machine.
+        extras: those of this library that are sent.
+        foreign_extras: those that this machine has, but whose files do not run on the platform.
     """
 
     name: str
     wheels: tuple[Path, ...]
     installed_bytes: int
     differences: tuple[str, ...]
+    extras: tuple[str, ...] = ()
+    foreign_extras: tuple[str, ...] = ()
 
 
 def build_release(
@@ -57,7 +64,16 @@ def build_release(
     """
     wheels = {OWN_NAME: _pack_library(folder)}
     foreign = []
-    for name, distribution in _find_dependencies().items():
+    needed = _find_dependencies()
+    extras, foreign_extras = [], []
+    for extra in NODE_EXTRAS:
+        if packages := _find_extra(extra):
+            if all(_can_copy(package, platform) for package in packages.values()):
+                needed |= packages
+                extras.append(extra)
+            else:
+                foreign_extras.append(extra)
+    for name, distribution in needed.items():
         if _can_copy(distribution, platform):
             wheels[name] = _pack_distribution(distribution, folder / f"{name}.whl")
         else:
@@ -73,7 +89,10 @@ def build_release(
         checksum.update(repr(entries).encode())
         installed_bytes += sum(size for *_, size in entries)
     name = f"{VERSION}-{digest_code()}-{checksum.hexdigest()[:8]}"
-    return HostRelease(name, (*wheels.values(),), installed_bytes, _compare_versions(fetched))
+    differences = _compare_versions(fetched)
+    return HostRelease(
+        name, (*wheels.values(),), installed_bytes, differences, (*extras,), (*foreign_extras,)
+    )
 
 
 def _compare_versions(wheels: Mapping[str, Path]) -> tuple[str, ...]:
@@ -105,6 +124,37 @@ def _find_dependencies() -> dict[str, Distribution]:
             waiting += found[name].requires or ()
     del found[OWN_NAME]
     return found
+
+
+def _find_extra(extra: str) -> dict[str, Distribution]:
+    """Return the packages of an extra with all that they need; none if one is not installed."""
+    found: dict[str, Distribution] = {}
+    waiting = _list_requirements(importlib.metadata.distribution(OWN_NAME), {extra})
+    seen = set()
+    while waiting:
+        if (line := waiting.pop()) in seen:
+            continue
+        seen.add(line)
+        requirement, _, marker = line.partition(";")
+        name = normalize_name(requirement)
+        try:
+            found[name] = importlib.metadata.distribution(name)
+        except PackageNotFoundError:
+            if not re.search(r"python_|platform|os_name|implementation", marker):
+                return {}
+        else:
+            wanted = re.findall(r"[\w.-]+", "".join(re.findall(r"\[.*?\]", requirement)))
+            waiting += _list_requirements(found[name], {"", *wanted})
+    return found
+
+
+def _list_requirements(distribution: Distribution, extras: set[str]) -> list[str]:
+    """Return the requirements of these extras; "" stands for those that belong to no extra."""
+    return [
+        line
+        for line in distribution.requires or ()
+        if extras.intersection(re.findall(r"""\bextra *== *['"](.+?)['"]""", line) or [""])
+    ]
 
 
 def _can_copy(distribution: Distribution, platform: HostPlatform) -> bool:

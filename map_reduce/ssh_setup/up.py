@@ -160,6 +160,13 @@ class Rollout:
                 for name in names:
                     fleet.fail(name, error)
             else:
+                if release.extras:
+                    self._show(f"the nodes get the extras {', '.join(release.extras)}")
+                if release.foreign_extras:
+                    self._show(
+                        f"the extras {', '.join(release.foreign_extras)} cannot be copied from "
+                        "this machine; if jobs need them, list their packages with --requirements"
+                    )
                 for difference in release.differences:
                     self._show(f"{difference}; change the requirements, or install them here too")
 
