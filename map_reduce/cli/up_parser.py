@@ -29,8 +29,9 @@ def add_up_and_down(commands: Any) -> None:
         "--env",
         action="append",
         default=[],
-        metavar="NAME=VALUE",
-        help="a variable for the nodes, such as MR_SLOTS=4; can be repeated",
+        metavar="NAME[=VALUE]",
+        help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, it "
+        "has this machine's; can be repeated",
     )
     up.set_defaults(command=command_in("up", "run_up"))
 

@@ -41,6 +41,9 @@ REPLY_MARK = "map-reduce-reply:"
 OWNER_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
 """All processes that descend from a node inherit it."""
 
+WORKER_VARIABLES = "MR_WORKER_VARIABLES"
+"""The names that ``up`` lists in it are added to those that the host lists."""
+
 CONNECT_S_MAX = 5.0
 START_S_MAX = 120.0
 HANDOVER_S = 10.0
@@ -295,6 +298,8 @@ class HostAgent:
             "MR_DATA_FOLDER": str(self._folder / "data"),
             OWNER_VARIABLE: str(self._folder),
         }
+        if WORKER_VARIABLES in setup["environment"] and WORKER_VARIABLES in os.environ:
+            environment[WORKER_VARIABLES] += f" {os.environ[WORKER_VARIABLES]}"
         log = self._folder / "node.log"
         if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
             os.replace(log, log.with_suffix(".old.log"))

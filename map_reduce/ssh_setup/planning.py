@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -11,7 +12,9 @@ import msgspec
 
 from map_reduce.errors import ConfigError
 from map_reduce.server.configs import ClusterConfig
+from map_reduce.ssh_setup.agent import WORKER_VARIABLES
 from map_reduce.ssh_setup.state import Deployment
+from map_reduce.util.environment import looks_secret
 
 OWN_VARIABLES = (
     *("MR_HOST", "MR_PORT", "MR_BULK_PORT"),
@@ -114,19 +117,12 @@ def lack_of_room(facts: HostFacts, installed_bytes: int) -> str:
 def apply_flags(
     deployment: Deployment, changes: Mapping[str, Any], assignments: Iterable[str]
 ) -> Deployment:
-    """Return the deployment with changed fields, and with the variables ``NAME=VALUE``.
+    """Return the deployment with changed fields, and with the variables of ``--env``.
 
     Raises:
         ConfigError: a value is invalid, or cannot change while nodes run.
     """
-    environment = dict(deployment.environment)
-    for assignment in assignments:
-        name, has_value, value = assignment.partition("=")
-        if not has_value or not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
-            raise ConfigError(f"--env {name}: write NAME=VALUE, or NAME= to remove a variable")
-        if name in OWN_VARIABLES:
-            raise ConfigError(f"--env {name}: up sets this variable; see --port and --folder")
-        environment[name] = value
+    environment = {**deployment.environment, **dict(map(_read_variable, assignments))}
     environment = {name: value for name, value in environment.items() if value}
     changed = msgspec.structs.replace(deployment, **changes, environment=environment)
     if not 1024 <= changed.port < 65535:
@@ -139,6 +135,34 @@ def apply_flags(
                 "is up; run map-reduce down first"
             )
     return changed
+
+
+def _read_variable(assignment: str) -> tuple[str, str]:
+    """Read ``NAME=VALUE``, or ``NAME`` for this machine's value. No error shows the value."""
+    name, has_value, value = assignment.partition("=")
+    if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
+        raise ConfigError(
+            "--env needs the name of a variable; write NAME to pass on this machine's value, "
+            "NAME=VALUE to give another, or NAME= to remove the variable"
+        )
+    if name in OWN_VARIABLES:
+        raise ConfigError(f"--env {name}: up sets this variable; see --port and --folder")
+    if not has_value and not (value := os.environ.get(name, "")):
+        raise ConfigError(
+            f"--env {name}: this variable is not set on this machine, or is empty; export it, or "
+            f"write {name}=VALUE"
+        )
+    if re.search("[\ud800-\udfff]", value):
+        raise ConfigError(f"--env {name}: the value is not UTF-8; encode it, such as with base64")
+    return name, value
+
+
+def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables for a node, so that its workers also get those that look secret."""
+    if not (secret := sorted(filter(looks_secret, environment))):
+        return dict(environment)
+    names = [*environment.get(WORKER_VARIABLES, "").split(), *secret]
+    return {**environment, WORKER_VARIABLES: " ".join(names)}
 
 
 def _fixed_while_up(deployment: Deployment) -> dict[str, object]:

@@ -98,7 +98,9 @@ def read_deployment() -> Deployment:
 
 
 def save_deployment(deployment: Deployment) -> None:
-    """Write the file in one step."""
+    """Write the file in one step. Only this user can read it, since variables can be secret."""
     new = deployment_folder() / f"{STATE_NAME}.new"
+    new.unlink(missing_ok=True)  # it would keep its mode
+    new.touch(mode=0o600)
     new.write_bytes(msgspec.json.format(msgspec.json.encode(deployment), indent=1) + b"\n")
     os.replace(new, new.with_name(STATE_NAME))

@@ -173,7 +173,7 @@ class Rollout:
     def _setup(self, name: str) -> NodeSetup:
         facts = self._fleet.facts[name]
         release = planning.choose_release(facts, self._releases[facts.platform].name)
-        return NodeSetup(release, self._deployment.environment)
+        return NodeSetup(release, planning.expose_to_workers(self._deployment.environment))
 
     def _prepare(self, name: str) -> None:
         """Do all that does not disturb a running node."""

@@ -1,0 +1,57 @@
+"""The variables that ``up --env`` names: where their values come from, and who can read them."""
+
+import os
+import stat
+
+import pytest
+
+from map_reduce.errors import ConfigError
+from map_reduce.ssh_setup import state
+from map_reduce.ssh_setup.planning import apply_flags, expose_to_workers
+from map_reduce.ssh_setup.state import Deployment
+
+
+def test_a_name_alone_takes_this_machines_value_each_time_that_it_is_given(monkeypatch):
+    monkeypatch.setenv("API_KEY", "first")
+    known = apply_flags(Deployment(), {}, ["API_KEY"])
+    monkeypatch.setenv("API_KEY", "second")
+    assert apply_flags(known, {}, []).environment == {"API_KEY": "first"}
+    assert apply_flags(known, {}, ["API_KEY"]).environment == {"API_KEY": "second"}
+
+
+@pytest.mark.parametrize(
+    ("flag", "words"),
+    [
+        ("UNSET", "not set on this machine"),
+        ("EMPTY", "or is empty"),
+        ("BYTES", "not UTF-8"),
+        ("sk-made-up", "needs the name of a variable"),
+    ],
+)
+def test_a_variable_that_cannot_be_passed_on_is_refused_without_its_value(monkeypatch, flag, words):
+    monkeypatch.delenv("UNSET", raising=False)
+    monkeypatch.setenv("EMPTY", "")
+    monkeypatch.setenv("BYTES", "made-up\udcff")
+    with pytest.raises(ConfigError, match=words) as caught:
+        apply_flags(Deployment(), {}, [flag])
+    assert "made-up" not in str(caught.value)
+
+
+def test_names_that_look_secret_are_added_to_those_that_the_user_lists():
+    assert expose_to_workers({"REGION": "north"}) == {"REGION": "north"}
+    given = {"API_KEY": "1", "REGION": "north", "MR_WORKER_VARIABLES": "A_TOKEN,NETRC"}
+    assert expose_to_workers(given) == {**given, "MR_WORKER_VARIABLES": "A_TOKEN,NETRC API_KEY"}
+
+
+def test_only_the_user_can_read_what_is_remembered(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    path = state.deployment_folder() / state.STATE_NAME
+    umask = os.umask(0)
+    try:
+        with state.lock_deployment():
+            path.touch()
+            path.with_name(f"{path.name}.new").touch()
+            state.save_deployment(Deployment(environment={"API_KEY": "made-up"}))
+    finally:
+        os.umask(umask)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
