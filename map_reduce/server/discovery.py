@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -19,6 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import CERTS_VARIABLE
+from map_reduce.util.advice import Origin
 from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
     FILE_VARIABLE,
@@ -171,6 +172,15 @@ def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
         known = _from_cluster_file(environ)
         return None if known is None else known.certs_folder
     return None
+
+
+def find_origin(addresses: Iterable[Address]) -> Origin:
+    """Return how the cluster with one of these nodes was made, as far as the cluster file says."""
+    with contextlib.suppress(ConfigError):  # the most general advice serves then
+        content = read_cluster_file(cluster_file_path())
+        if content is not None and not {*content.addresses}.isdisjoint(map(str, addresses)):
+            return "up" if content.source == "up" else "local" if content.pid else "manual"
+    return "manual"
 
 
 def _from_cluster_file(environ: Mapping[str, str]) -> ClusterLocation | None:

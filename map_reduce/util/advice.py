@@ -1,0 +1,107 @@
+"""Says how to change the nodes of a cluster, in the way that fits how the cluster was made.
+
+The environments that ``up`` makes have no pip, and an embedded node has no "every node". So no
+other module words such advice. Each function returns a clause that can follow "To cure this, ".
+
+A node and its workers know their cluster's *origin* from their environment: :func:`own_origin`. A
+client hears it from the nodes (``NodePackages``), or reads it in the cluster file if it cannot talk
+to them (``discovery.find_origin``).
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Literal, get_args
+
+from map_reduce.util.environment import looks_secret
+
+Origin = Literal["embedded", "local", "up", "manual", "engine"]
+"""How a cluster was made: in the script, by ``map-reduce cluster``, by ``map-reduce up``, by
+``map-reduce node`` (also in containers), or on the workers of Dask, Ray or Spark."""
+
+ORIGIN_VARIABLE = "MAP_REDUCE_ORIGIN"
+
+UP_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
+"""``up`` gives it to the nodes that it starts."""
+
+_RESTART_LOCAL = "run `map-reduce stop`, and then `map-reduce cluster`"
+
+_INSTALL: dict[Origin, str] = {
+    "embedded": "run pip install {0}",
+    "local": "run pip install {0} in the environment in which `map-reduce cluster` runs",
+    "up": "run `map-reduce up --same-packages`, or list {0} in a file for `map-reduce up "
+    "--requirements FILE`",
+    "manual": "run pip install {0} on every node, or in the nodes' image",
+    "engine": "run pip install {0} on every worker of the engine",
+}
+
+_MATCH_PACKAGES: dict[Origin, str] = {
+    "embedded": "install the same versions for the script and its workers",
+    "local": f"{_RESTART_LOCAL} in the script's environment",
+    "up": "run `map-reduce up --same-packages`, or `map-reduce up --requirements FILE`",
+    "manual": "install the same versions on every node, or in the nodes' image",
+    "engine": "install the same versions on every worker of the engine",
+}
+
+_SET_VARIABLE: dict[Origin, str] = {
+    "embedded": "set {0}",
+    "local": "set {0} for `map-reduce cluster`",
+    "up": "run `map-reduce up --env {0}`",
+    "manual": "set {0} for every node",
+    "engine": "set {0} for every worker of the engine",
+}
+
+_UPGRADE: dict[Origin, str] = {
+    "embedded": "start the script again",
+    "local": f"{_RESTART_LOCAL} in this environment",
+    "up": "run `map-reduce up`",
+    "manual": "install this version on the nodes, or in their image, and restart one after another",
+    "engine": "install this version on every worker of the engine",
+}
+
+_UPGRADE_AT_ONCE: dict[Origin, str] = {
+    **_UPGRADE,
+    # `map-reduce stop` is a client too, so such nodes would refuse it.
+    "local": "end `map-reduce cluster` with Ctrl-C or SIGTERM, and start it in this environment",
+    "up": "run `map-reduce down`, and then `map-reduce up`",
+    "manual": "stop all nodes, install this version on them or in their image, and start them",
+}
+
+
+def own_origin() -> Origin:
+    """Return the origin of the cluster for which this process works; "embedded" in a script."""
+    default: Origin = "up" if UP_VARIABLE in os.environ else "embedded"
+    return parse_origin(os.environ.get(ORIGIN_VARIABLE, ""), default)
+
+
+def parse_origin(text: str, default: Origin) -> Origin:
+    """Return the origin of this name. Nodes of other versions can send none, or an unknown one."""
+    return next((origin for origin in get_args(Origin) if origin == text), default)
+
+
+def install(*packages: str, origin: Origin | None = None) -> str:
+    """Say how to install packages for the nodes; without an origin, for this process."""
+    return _INSTALL[origin or own_origin()].format(" ".join(packages))
+
+
+def match_packages(origin: Origin) -> str:
+    """Say how to give the nodes the packages of the script, in the same versions."""
+    return _MATCH_PACKAGES[origin]
+
+
+def set_variable(name: str) -> str:
+    """Say how to give an environment variable to this process."""
+    origin = own_origin()
+    advice = _SET_VARIABLE[origin].format(name)
+    if origin not in ("embedded", "up") and looks_secret(name):
+        advice += ", and add its name to MR_WORKER_VARIABLES there, because it looks secret"
+    return advice
+
+
+def upgrade_nodes(origin: Origin, *, at_once: bool = False) -> str:
+    """Say how to give the nodes the version of this process.
+
+    Args:
+        at_once: nodes of the two versions cannot work together, so all have to stop first.
+    """
+    return (_UPGRADE_AT_ONCE if at_once else _UPGRADE)[origin]
