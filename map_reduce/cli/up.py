@@ -27,7 +27,7 @@ def run_up(options: argparse.Namespace) -> int:
 
     named = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
     changes = {"python_version": PYTHON, **_read_common_flags(options)}
-    for name in ("python", "port", "folder"):
+    for name in ("python", "port", "folder", "packages"):
         if (value := getattr(options, name)) is not None:
             changes[name] = value
     if options.requirements is not None:

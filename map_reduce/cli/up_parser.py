@@ -21,6 +21,18 @@ def add_up_and_down(commands: Any) -> None:
     add = up.add_argument
     add("names", nargs="*", metavar="HOST", help="as for ssh; HOST=ADDRESS names a node's address")
     add("--hosts", action=StoreOnce, type=Path, metavar="FILE", help="a file with a host per line")
+    add(
+        "--packages",
+        choices=("none", "extras", "all"),
+        help="which packages of this machine the hosts get besides map-reduce (default: extras)",
+    )
+    add(
+        "--same-packages",
+        action="store_const",
+        dest="packages",
+        const="all",
+        help="send all packages of this machine, in their versions; the same as --packages all",
+    )
     add("--requirements", action=StoreOnce, metavar="FILE", help="packages to install, as for pip")
     add("--python", metavar="PROGRAM", help="Python on the hosts (default: found on their PATH)")
     add("--port", type=int, help="the first of the two ports of each node (default 9000)")

@@ -1,187 +1,146 @@
 """Collects the wheels that a host needs: this very library, its dependencies, and the user's.
 
 What is installed on this machine is packed again, so neither side needs a package index for it. pip
-runs only here: for a requirements file, and for hosts of another platform.
+runs only here: for a requirements file, and for files that the hosts cannot run. A release gets its
+name from reading the files; the slow packing waits until a host lacks that release.
 """
 
 from __future__ import annotations
 
 import hashlib
 import importlib.metadata
+import io
 import json
-import re
 import sysconfig
 import zipfile
+import zlib
 from collections.abc import Mapping
-from importlib.metadata import Distribution, PackageNotFoundError
+from importlib.metadata import Distribution
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from map_reduce._version import PYTHON, VERSION, digest_code
-from map_reduce.errors import ConfigError
+from map_reduce.ssh_setup.package_choice import PackageChoice, can_copy, find_dependencies
 from map_reduce.ssh_setup.planning import HostPlatform
-from map_reduce.ssh_setup.requirements import (
-    OWN_NAME,
-    fetch_wheels,
-    installed_versions,
-    is_like_this_machine,
-    normalize_name,
-)
+from map_reduce.ssh_setup.requirements import OWN_NAME, fetch_wheels, installed_versions
+from map_reduce.ssh_setup.state import PackageScope
 
 PACKAGE = Path(__file__).parents[1]
 
-NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "metrics", "joblib")
-"""The extras that nodes use. The others are for clients, other engines and development."""
+PREFIX_FROM_PACKAGES = "../../../"
+
+Contents = dict[str, Path | bytes]
+"""The files of a wheel that is not packed yet, by their names in it."""
 
 
 class HostRelease(NamedTuple):
-    """The wheels for one platform.
+    """The packages for one platform.
 
     Attributes:
         name: the version, the digest of this library's code, and a checksum of all that is
-            installed with it. So it changes whenever the content of the wheels does.
-        differences: a sentence for each package that has another version on this machine.
-        extras: those of this library that are sent.
-        foreign_extras: those that this machine has, but whose files do not run on the platform.
+            installed with it. So it changes whenever the content of the packages does.
+        notes: sentences for the user about what is sent, and what differs from this machine.
     """
 
     name: str
-    wheels: tuple[Path, ...]
+    packages: Mapping[str, Path | Contents]
     installed_bytes: int
-    differences: tuple[str, ...]
-    extras: tuple[str, ...] = ()
-    foreign_extras: tuple[str, ...] = ()
+    notes: tuple[str, ...]
+
+    def pack(self, folder: Path) -> list[Path]:
+        """Return a wheel for each package. New ones are written to ``folder``."""
+        return [
+            source if isinstance(source, Path) else _write_wheel(folder / f"{name}.whl", source)
+            for name, source in self.packages.items()
+        ]
 
 
 def build_release(
-    platform: HostPlatform, requirements: Path | None, folder: Path, downloads: Path
+    platform: HostPlatform, scope: PackageScope, requirements: Path | None, downloads: Path
 ) -> HostRelease:
-    """Collect the wheels for a platform in ``folder``. Those of pip are kept in ``downloads``.
+    """Collect the packages for a platform. The wheels of pip are kept in ``downloads``.
 
     Raises:
-        HostError: pip cannot get a package for this platform.
+        HostError: pip cannot get a required package for this platform.
     """
-    wheels = {OWN_NAME: _pack_library(folder)}
-    foreign = []
-    needed = _find_dependencies()
-    extras, foreign_extras = [], []
-    for extra in NODE_EXTRAS:
-        if packages := _find_extra(extra):
-            if all(_can_copy(package, platform) for package in packages.values()):
-                needed |= packages
-                extras.append(extra)
-            else:
-                foreign_extras.append(extra)
-    for name, distribution in needed.items():
-        if _can_copy(distribution, platform):
-            wheels[name] = _pack_distribution(distribution, folder / f"{name}.whl")
-        else:
-            foreign.append(f"{name}=={distribution.version}")
-    fetched = (
-        fetch_wheels(platform, foreign, requirements, downloads) if foreign or requirements else {}
-    )
-    wheels |= fetched
+    needed = find_dependencies(platform)
+    pins = [f"{n}=={one.version}" for n, one in needed.items() if not can_copy(one, platform)]
+    fetched = fetch_wheels(platform, pins, requirements, downloads) if pins or requirements else {}
+    choice = PackageChoice(platform, needed, fetched, downloads)
+    if scope == "extras":
+        choice.add_extras()
+    elif scope == "all":
+        choice.add_all()
+    packages: dict[str, Path | Contents] = {OWN_NAME: _list_library()}
+    for name, source in {**needed, **choice.chosen, **fetched}.items():
+        packages[name] = source if isinstance(source, Path) else _list_package(name, source)
     checksum, installed_bytes = hashlib.sha256(PYTHON.encode()), 0
-    for name in sorted(wheels):
-        with zipfile.ZipFile(wheels[name]) as archive:
-            entries = sorted((e.filename, e.CRC, e.file_size) for e in archive.infolist())
+    for name in sorted(packages):
+        entries = _list_checksums(packages[name])
         checksum.update(repr(entries).encode())
         installed_bytes += sum(size for *_, size in entries)
     name = f"{VERSION}-{digest_code()}-{checksum.hexdigest()[:8]}"
-    differences = _compare_versions(fetched)
-    return HostRelease(
-        name, (*wheels.values(),), installed_bytes, differences, (*extras,), (*foreign_extras,)
-    )
+    notes = (*choice.notes, *_compare_versions(fetched))
+    return HostRelease(name, packages, installed_bytes, notes)
+
+
+def _list_checksums(source: Path | Contents) -> list[tuple[str, int, int]]:
+    """Return the name, the CRC and the size of each file."""
+    if isinstance(source, Path):
+        with zipfile.ZipFile(source) as archive:
+            return sorted((e.filename, e.CRC, e.file_size) for e in archive.infolist())
+    entries = []
+    for name, content in sorted(source.items()):
+        crc = 0
+        with open(content, "rb") if isinstance(content, Path) else io.BytesIO(content) as file:
+            while chunk := file.read(1 << 20):
+                crc = zlib.crc32(chunk, crc)
+            entries.append((name, crc, file.tell()))
+    return entries
 
 
 def _compare_versions(wheels: Mapping[str, Path]) -> tuple[str, ...]:
     installed = installed_versions()
     return tuple(
-        f"{name} is {version} for the hosts and {installed[name]} on this machine"
+        f"{name} is {version} for the hosts and {installed[name]} on this machine; change the "
+        "requirements, or install them here too"
         for name, wheel in sorted(wheels.items())
         if (version := wheel.name.split("-")[1]) != installed.get(name, version)
     )
 
 
-def _find_dependencies() -> dict[str, Distribution]:
-    """Return the installed packages that this library needs, without those of extras."""
-    found: dict[str, Distribution] = {}
-    waiting = [OWN_NAME]
-    while waiting:
-        requirement, _, marker = waiting.pop().partition(";")
-        if (name := normalize_name(requirement)) in found or re.search(r"\bextra\b", marker):
+def _list_package(name: str, package: Distribution) -> Contents:
+    """List its modules, and the programs and data that it has elsewhere in the environment."""
+    files: Contents = {}
+    made_on_host = {f"bin/{entry.name}" for entry in package.entry_points}
+    for entry in package.files or ():
+        path, place = Path(str(entry.locate())), str(entry).removeprefix(PREFIX_FROM_PACKAGES)
+        if path.suffix == ".pyc" or place.startswith(("../", "/")) or not path.is_file():
             continue
-        try:
-            found[name] = importlib.metadata.distribution(name)
-        except PackageNotFoundError:
-            if not marker:  # with one, it is for other systems
-                raise ConfigError(
-                    f"{name} is not installed here, so it cannot be sent; run pip install "
-                    "'.[certs]' in the clone of map-reduce"
-                ) from None
-        else:
-            waiting += found[name].requires or ()
-    del found[OWN_NAME]
-    return found
+        if place == str(entry):
+            files[place] = path
+        elif place not in made_on_host:
+            files[f"{name}.data/data/{place}"] = _detach(path) if place[:4] == "bin/" else path
+    return files
 
 
-def _find_extra(extra: str) -> dict[str, Distribution]:
-    """Return the packages of an extra with all that they need; none if one is not installed."""
-    found: dict[str, Distribution] = {}
-    waiting = _list_requirements(importlib.metadata.distribution(OWN_NAME), {extra})
-    seen = set()
-    while waiting:
-        if (line := waiting.pop()) in seen:
-            continue
-        seen.add(line)
-        requirement, _, marker = line.partition(";")
-        name = normalize_name(requirement)
-        try:
-            found[name] = importlib.metadata.distribution(name)
-        except PackageNotFoundError:
-            if not re.search(r"python_|platform|os_name|implementation", marker):
-                return {}
-        else:
-            wanted = re.findall(r"[\w.-]+", "".join(re.findall(r"\[.*?\]", requirement)))
-            waiting += _list_requirements(found[name], {"", *wanted})
-    return found
+def _detach(program: Path) -> Path | bytes:
+    """Return a program without the path of this machine's Python, as it was in its wheel."""
+    with open(program, "rb") as file:
+        first = file.readline(4096)
+        return b"#!python\n" + file.read() if first[:2] == b"#!" and b"python" in first else program
 
 
-def _list_requirements(distribution: Distribution, extras: set[str]) -> list[str]:
-    """Return the requirements of these extras; "" stands for those that belong to no extra."""
-    return [
-        line
-        for line in distribution.requires or ()
-        if extras.intersection(re.findall(r"""\bextra *== *['"](.+?)['"]""", line) or [""])
-    ]
-
-
-def _can_copy(distribution: Distribution, platform: HostPlatform) -> bool:
-    """Whether its files are known, and run on the platform."""
-    tags = re.findall(r"^Tag: \S+-(\S+)", distribution.read_text("WHEEL") or "", re.MULTILINE)
-    fitting = {"any", *platform.wheel_tags()}
-    return bool(distribution.read_text("RECORD")) and (
-        is_like_this_machine(platform) or any(fitting & {*tag.split(".")} for tag in tags)
-    )
-
-
-def _pack_distribution(distribution: Distribution, wheel: Path) -> Path:
-    files = {
-        str(path): Path(str(path.locate()))
-        for path in distribution.files or ()
-        if path.parts[0] != ".." and path.suffix != ".pyc"
-    }
-    return _write_wheel(wheel, files, {})
-
-
-def _pack_library(folder: Path) -> Path:
-    """Pack the code that is running, which in a clone can be newer than what pip has recorded."""
+def _list_library() -> Contents:
+    """List the code that is running, which in a clone can be newer than what pip has recorded."""
     own_suffix = sysconfig.get_config_var("EXT_SUFFIX")
-    files = {
+    files: Contents = {
         str(path.relative_to(PACKAGE.parent)): path
         for path in PACKAGE.rglob("*")
-        if path.suffix != ".pyc" and (path.suffix != ".so" or path.name.endswith(own_suffix))
+        if path.is_file()
+        and path.suffix != ".pyc"
+        and (path.suffix != ".so" or path.name.endswith(own_suffix))
     }
     stem = f"{OWN_NAME}-{VERSION}"
     for path in _find_native_sources():  # for hosts that must compile them
@@ -190,8 +149,7 @@ def _pack_library(folder: Path) -> Path:
         "METADATA": f"Metadata-Version: 2.1\nName: map-reduce\nVersion: {VERSION}\n",
         "entry_points.txt": "[console_scripts]\nmap-reduce = map_reduce.cli:main\n",
     }
-    texts = {f"{stem}.dist-info/{name}": text for name, text in texts.items()}
-    return _write_wheel(folder / f"{OWN_NAME}.whl", files, texts)
+    return files | {f"{stem}.dist-info/{name}": text.encode() for name, text in texts.items()}
 
 
 def _find_native_sources() -> list[Path]:
@@ -206,13 +164,13 @@ def _find_native_sources() -> list[Path]:
     return []
 
 
-def _write_wheel(wheel: Path, files: Mapping[str, Path], texts: Mapping[str, str]) -> Path:
+def _write_wheel(wheel: Path, files: Contents) -> Path:
     with zipfile.ZipFile(
         wheel, "w", zipfile.ZIP_DEFLATED, compresslevel=1, strict_timestamps=False
     ) as archive:
-        for name, path in files.items():
-            if path.is_file():
-                archive.write(path, name)
-        for name, text in texts.items():
-            archive.writestr(name, text)
+        for name, content in files.items():
+            if isinstance(content, Path):
+                archive.write(content, name)
+            else:
+                archive.writestr(name, content)
     return wheel

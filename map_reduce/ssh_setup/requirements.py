@@ -82,14 +82,41 @@ def read_requirements(path: Path, parents: tuple[Path, ...] = ()) -> str:
     return text
 
 
-def installed_versions() -> dict[str, str]:
+def installed_packages() -> dict[str, importlib.metadata.Distribution]:
     """Return the packages of this environment, without this library."""
-    versions: dict[str, str] = {}
+    packages: dict[str, importlib.metadata.Distribution] = {}
     for distribution in importlib.metadata.distributions():  # imports find the first of a name
         name = normalize_name(distribution.metadata["Name"] or "")
         if name not in ("", OWN_NAME):
-            versions.setdefault(name, distribution.version)
-    return versions
+            packages.setdefault(name, distribution)
+    return packages
+
+
+def installed_versions() -> dict[str, str]:
+    return {name: package.version for name, package in installed_packages().items()}
+
+
+def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: Path) -> Path:
+    """Return a wheel of this version, without its dependencies. It is kept in ``downloads``.
+
+    Raises:
+        HostError: pip finds no such wheel.
+    """
+    kept = downloads / f"single-{PYTHON}-{_name_platform(platform)}" / name / version
+    if not kept.exists():
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=downloads) as scratch:
+            wheels = Path(scratch, "wheels")
+            arguments = ["--no-deps", "--retries=1", f"{name}=={version}"]
+            try:
+                _run_pip(platform, [*_download_to(wheels, platform), *arguments], Path(scratch))
+            except PipError as error:
+                raise HostError(
+                    f"pip finds no wheel of it for {platform.machine}; check the package index, or "
+                    "add another version to --requirements"
+                ) from error
+            _keep_only(wheels, kept)
+    return next(kept.glob("*.whl"))
 
 
 def fetch_wheels(
@@ -107,19 +134,27 @@ def fetch_wheels(
     text = read_requirements(requirements) if requirements else ""
     wanted = repr((PYTHON, sorted(pins), text, sorted(installed.items())))
     key = hashlib.sha256(wanted.encode()).hexdigest()[:16]
-    kept = downloads / "-".join(map(str, (*platform[:2], *platform.glibc))) / key
+    kept = downloads / _name_platform(platform) / key
     if not kept.exists() or _LOCAL_PACKAGE.search(text):
         kept.parent.mkdir(parents=True, exist_ok=True)
         arguments = [*pins, *(("--requirement", str(requirements)) if requirements else ())]
         with tempfile.TemporaryDirectory(dir=downloads) as scratch:
             start = requirements.parent if requirements else Path(scratch)
             wheels = _resolve(platform, arguments, installed, Path(scratch), start)
-            for older in kept.parent.iterdir():
-                shutil.rmtree(older)
-            os.replace(wheels, kept)
+            _keep_only(wheels, kept)
     found = {normalize_name(path.name.partition("-")[0]): path for path in kept.glob("*.whl")}
     found.pop(OWN_NAME, None)
     return found
+
+
+def _name_platform(platform: HostPlatform) -> str:
+    return "-".join(map(str, (*platform[:2], *platform.glibc)))
+
+
+def _keep_only(wheels: Path, kept: Path) -> None:
+    for older in kept.parent.iterdir():
+        shutil.rmtree(older)
+    os.replace(wheels, kept)
 
 
 def _resolve(
@@ -135,8 +170,12 @@ def _resolve(
     while True:
         pins = [f"{name}=={version}" for name, version in preferred.items()]
         wheels = Path(tempfile.mkdtemp(dir=scratch))
+        constraints = wheels.with_suffix(".txt")
+        constraints.write_text("\n".join([own, *pins]), encoding="utf-8")
+        can_build = is_like_this_machine(platform)
+        action = ["wheel", f"--wheel-dir={wheels}"] if can_build else _download_to(wheels, platform)
         try:
-            _run_pip(platform, arguments, [own, *pins], wheels, start)
+            _run_pip(platform, [*action, f"--constraint={constraints}", *arguments], start)
         except PipError as error:
             if not preferred:
                 raise
@@ -162,22 +201,17 @@ def is_like_this_machine(platform: HostPlatform) -> bool:
     return platform.runs_programs_of(HostPlatform(*describe_platform()))
 
 
-def _run_pip(
-    platform: HostPlatform, arguments: Sequence[str], pins: Sequence[str], wheels: Path, start: Path
-) -> None:
+def _download_to(wheels: Path, platform: HostPlatform) -> list[str]:
+    tags = [f"--platform={tag}" for tag in platform.wheel_tags()]
+    return ["download", f"--dest={wheels}", "--only-binary=:all:", *tags]
+
+
+def _run_pip(platform: HostPlatform, arguments: Sequence[str], start: Path) -> None:
     if find_spec("pip") is None:
         raise HostError("the packages need pip on this machine; run python -m ensurepip here")
-    constraints = wheels.with_suffix(".txt")
-    constraints.write_text("\n".join(pins), encoding="utf-8")
-    if is_like_this_machine(platform):
-        action = ["wheel", f"--wheel-dir={wheels}"]
-    else:
-        action = ["download", f"--dest={wheels}", "--only-binary=:all:"]
-        action += [f"--platform={tag}" for tag in platform.wheel_tags()]
-    flags = ["--no-input", "--disable-pip-version-check", f"--constraint={constraints}"]
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "pip", *action, *flags, *arguments],
+            [sys.executable, "-m", "pip", *arguments, "--no-input", "--disable-pip-version-check"],
             cwd=start,
             input=b"",
             capture_output=True,

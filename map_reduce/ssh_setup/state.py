@@ -8,6 +8,7 @@ import os
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -21,6 +22,8 @@ from map_reduce.util.user_folders import state_folder
 STATE_NAME = "deployment.json"
 NODE_PREFIX = "node-"
 
+PackageScope = Literal["none", "extras", "all"]
+
 
 class Deployment(msgspec.Struct, frozen=True):
     """The hosts of a cluster, and the flags that ``up`` was given for it.
@@ -30,6 +33,7 @@ class Deployment(msgspec.Struct, frozen=True):
         python_version: the minor version of Python on the nodes.
         python: the program on the hosts; "": look for it.
         folder: where the hosts keep programs, certificates and data.
+        packages: which optional packages of this machine the hosts get.
         requirements: the path of the requirements file on this machine, or "".
         environment: variables for the nodes.
     """
@@ -41,6 +45,7 @@ class Deployment(msgspec.Struct, frozen=True):
     python: str = ""
     port: int = 9000
     folder: str = "~/.local/share/map-reduce"
+    packages: PackageScope = "extras"
     requirements: str = ""
     environment: dict[str, str] = {}
     ssh: tuple[str, ...] = ("ssh",)

@@ -56,6 +56,7 @@ class Rollout:
         self._deployment, self._fleet = deployment, fleet
         self._wait_s, self._show = wait_s, show
         self._releases: dict[HostPlatform, HostRelease] = {}
+        self._wheels: dict[HostPlatform, list[Path]] = {}
         self._plans: dict[str, HostPlan] = {}
 
     def run(self, named: Sequence[str]) -> list[str]:
@@ -145,30 +146,26 @@ class Rollout:
     def _build_releases(self, folder: Path) -> None:
         fleet, path = self._fleet, self._deployment.requirements
         for platform in {fleet.facts[name].platform for name in fleet.usable}:
+            names = [name for name in fleet.usable if fleet.facts[name].platform == platform]
             self._show(f"collecting the packages for {platform.machine}")
             try:
                 release = self._releases[platform] = build_release(
                     platform,
+                    self._deployment.packages,
                     Path(path) if path else None,
-                    Path(tempfile.mkdtemp(dir=folder)),
                     deployment_folder() / "wheels",
                 )
             except HostError as error:
-                names = [name for name in fleet.usable if fleet.facts[name].platform == platform]
                 if names == fleet.usable:
                     raise ConfigError(f"{error}. No host has been changed") from error
                 for name in names:
                     fleet.fail(name, error)
             else:
-                if release.extras:
-                    self._show(f"the nodes get the extras {', '.join(release.extras)}")
-                if release.foreign_extras:
-                    self._show(
-                        f"the extras {', '.join(release.foreign_extras)} cannot be copied from "
-                        "this machine; if jobs need them, list their packages with --requirements"
-                    )
-                for difference in release.differences:
-                    self._show(f"{difference}; change the requirements, or install them here too")
+                for note in release.notes:
+                    self._show(note)
+                if any(self._setup(n).release not in fleet.facts[n].releases for n in names):
+                    self._show(f"packing {release.installed_bytes >> 20} MiB")
+                    self._wheels[platform] = release.pack(Path(tempfile.mkdtemp(dir=folder)))
 
     def _setup(self, name: str) -> NodeSetup:
         facts = self._fleet.facts[name]
@@ -187,7 +184,8 @@ class Rollout:
             if problem := planning.lack_of_room(facts, release.installed_bytes):
                 raise HostError(problem)
             fleet.say(name, f"installing map-reduce {describe_this_build()}")
-            if not fleet.request(name, "install", release.wheels, release=setup.release):
+            wheels = self._wheels[facts.platform]
+            if not fleet.request(name, "install", wheels, release=setup.release):
                 fleet.say(
                     name,
                     "has no compiled part, so jobs are slower there; install map-reduce here "

@@ -1,13 +1,15 @@
 """Which wheels ``up`` collects, with a real pip and a folder in place of an index."""
 
 import json
+import subprocess
+import venv
 import zipfile
 from importlib.metadata import PathDistribution
 
 import pytest
 
-from map_reduce.ssh_setup import release, requirements
-from map_reduce.ssh_setup.agent import describe_platform
+from map_reduce.ssh_setup import package_choice, release, requirements
+from map_reduce.ssh_setup.agent import describe_platform, unpack_wheel
 from map_reduce.ssh_setup.hosts import HostError
 from map_reduce.ssh_setup.planning import HostPlatform
 
@@ -36,16 +38,14 @@ def build(tmp_path, monkeypatch):
         for module in (release, requirements):
             monkeypatch.setattr(module, "installed_versions", lambda: installed)
         (tmp_path / "requirements.txt").write_text(text)
-        (tmp_path / "packed").mkdir(exist_ok=True)
-        return release.build_release(
-            HERE, tmp_path / "requirements.txt", tmp_path / "packed", tmp_path / "kept"
-        )
+        return release.build_release(HERE, "none", tmp_path / "requirements.txt", tmp_path / "kept")
 
     return build
 
 
 def fetched(built):
-    return {path.name.partition("-py3")[0] for path in built.wheels if "-py3" in path.name}
+    wheels = [source for source in built.packages.values() if not isinstance(source, dict)]
+    return {path.name.partition("-py3")[0] for path in wheels}
 
 
 def test_one_other_version_leaves_the_rest_as_on_this_machine(build, tmp_path):
@@ -54,7 +54,8 @@ def test_one_other_version_leaves_the_rest_as_on_this_machine(build, tmp_path):
         write_wheel(tmp_path, name, 2)
     built = build("left==2\nright\n", left="1", right="1")
     assert fetched(built) == {"left-2", "right-1"}
-    assert built.differences == ("left is 2 for the hosts and 1 on this machine",)
+    (note,) = built.notes
+    assert note.startswith("left is 2 for the hosts and 1 on this machine;")
 
 
 def test_a_package_can_depend_on_this_library_and_never_gets_a_strangers(build, tmp_path):
@@ -85,3 +86,116 @@ def test_an_installed_library_sends_the_c_sources_of_its_clone(tmp_path, monkeyp
     monkeypatch.setattr(release, "PACKAGE", tmp_path / "site-packages" / "map_reduce")
     monkeypatch.setattr("importlib.metadata.distribution", lambda _: PathDistribution(tmp_path))
     assert release._find_native_sources() == [source]
+
+
+class Laptop:
+    """An environment that has this library's dependencies, and what a test installs."""
+
+    def __init__(self, folder):
+        self.folder, self.site = folder, folder / "env/lib/python/site-packages"
+        self.packages = package_choice.find_dependencies(HERE)
+        self.base = {*self.packages, "map_reduce"}
+
+    def install(self, name, *needs, tag="any", files=(), **about):
+        info = self.site / f"{name}-1.dist-info"
+        lines = [f"Name: {name}", "Version: 1", *(f"Requires-Dist: {need}" for need in needs)]
+        about |= {"METADATA": "\n".join(lines), "WHEEL": f"Tag: py3-none-{tag}"}
+        files = {f"{name}.py": "", **dict(files)}
+        files |= {f"{info.name}/{title}": text for title, text in about.items()}
+        info.mkdir(parents=True, exist_ok=True)
+        for path, text in {**files, f"{info.name}/RECORD": ",,\n".join([*files, ""])}.items():
+            (self.site / path).parent.mkdir(parents=True, exist_ok=True)
+            (self.site / path).write_text(text)
+        self.packages[name] = PathDistribution(info)
+
+    def build(self, scope, text=""):
+        (path := self.folder / "requirements.txt").write_text(text)
+        return release.build_release(HERE, scope, path if text else None, self.folder / "kept")
+
+    def send(self, scope, text=""):
+        built = self.build(scope, text)
+        return built.packages.keys() - self.base, "\n".join(built.notes)
+
+
+@pytest.fixture
+def laptop(tmp_path, monkeypatch):
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    laptop = Laptop(tmp_path)
+    for module in (package_choice, requirements):
+        monkeypatch.setattr(module, "installed_packages", lambda: laptop.packages)
+    return laptop
+
+
+def test_the_scope_chooses_nothing_the_complete_extras_or_all(laptop):
+    laptop.install("openpyxl", "xml", "unused; extra == 'more'", "old; python_version < '3'")
+    laptop.install("xml", "openpyxl")
+    laptop.install("unused")
+    laptop.install("fsspec", "aiohttp; extra == 'http'")
+    assert laptop.send("none") == (set(), "")
+    assert laptop.send("extras") == ({"openpyxl", "xml"}, "the nodes get the extras excel")
+    assert laptop.send("all")[0] == {"openpyxl", "xml", "unused", "fsspec"}
+
+
+@pytest.mark.parametrize("scope", ["extras", "all"])
+def test_a_package_gives_way_to_requirements_that_break_it(laptop, tmp_path, scope):
+    laptop.install("s3fs", "shared==1")
+    laptop.install("lz4", "shared>=1")
+    laptop.install("shared")
+    write_wheel(tmp_path, "shared", 2)
+    sent, notes = laptop.send(scope, "shared==2")
+    assert sent == {"lz4", "shared"}
+    assert "not sent: s3fs needs shared==1, but the requirements give 2; change them, or" in notes
+    write_wheel(tmp_path, "s3fs", 9999, "shared==2")
+    sent, notes = laptop.send(scope, "shared==2\ns3fs==9999")
+    assert sent == {"lz4", "shared", "s3fs"}
+    assert "not sent" not in notes
+
+
+def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, monkeypatch):
+    monkeypatch.setattr(package_choice, "is_like_this_machine", lambda _: False)
+    monkeypatch.setattr(release, "can_copy", lambda *_: True)
+    laptop.install("mine", **{"direct_url.json": '{"dir_info": {"editable": true}}'})
+    laptop.install("private", tag="macosx", **{"direct_url.json": '{"url": "file:///private"}'})
+    laptop.install("apple", tag="macosx")
+    laptop.install("pyarrow", tag="macosx")
+    laptop.install("linked", tag=HERE.wheel_tags()[0], INSTALLER="conda\n")
+    laptop.install("pure", INSTALLER="conda\n")
+    for name, version in [("mine", 1), ("private", 1), ("apple", 2), ("pyarrow", 1)]:
+        write_wheel(tmp_path, name, version)
+    sent, notes = laptop.send("all")
+    assert sent == {"pyarrow", "pure"}
+    assert "not sent: mine 1 is editable" in notes
+    assert "not sent: private 1 has no files here that the hosts can use, and is not from" in notes
+    assert "not sent: apple 1 has no files here that the hosts can use, and pip finds no" in notes
+    assert "not sent: linked 1 is from conda, and pip finds no wheel" in notes
+    (tmp_path / "pyarrow-1-py3-none-any.whl").unlink()
+    assert laptop.send("extras") == ({"pyarrow"}, "the nodes get the extras parquet")
+
+
+def test_a_need_of_the_hosts_platform_alone_is_named(laptop):
+    laptop.install("lz4", "driver; platform_machine == 'other'")
+    for add in (package_choice.PackageChoice.add_extras, package_choice.PackageChoice.add_all):
+        other = HERE._replace(machine="other")
+        add(choice := package_choice.PackageChoice(other, laptop.base, {}, laptop.folder))
+        assert "lz4 needs driver on the hosts only" in choice.notes[0]
+
+
+def test_the_name_of_a_release_follows_the_content_and_needs_no_packing(laptop, monkeypatch):
+    monkeypatch.delattr(release, "_write_wheel")
+    names = []
+    for code in ("one", "one", "two"):
+        laptop.install("lz4", files={"lz4.py": code})
+        names.append(laptop.build("extras").name)
+    assert names[0] == names[1] != names[2]
+
+
+def test_programs_and_data_of_a_package_work_on_the_host(laptop, tmp_path):
+    code = "import sys; print(open(sys.prefix + '/share/word').read())"
+    files = {"../../../bin/tool": f"#!/laptop/python\n{code}", "../../../share/word": "hello"}
+    laptop.install("tool", files=files)
+    built = laptop.build("all")
+    (wheel,) = built._replace(packages={"tool": built.packages["tool"]}).pack(tmp_path)
+    venv.create(host := tmp_path / "host", symlinks=True)
+    unpack_wheel(wheel, host, *host.glob("lib/*/site-packages"))
+    assert subprocess.check_output([host / "bin/tool"], text=True) == "hello\n"
