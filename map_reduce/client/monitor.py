@@ -13,8 +13,10 @@ import math
 import threading
 import time
 from collections.abc import Sequence
+from functools import partial
 
 from map_reduce.client.cluster.job_poller import JobPoller
+from map_reduce.client.cluster.outage import Outage
 from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.progress import JobProgress, JobTimer
@@ -22,7 +24,6 @@ from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ClusterError, JobError, JobLostError, JobTimeoutError
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, FeedJob, JobStatus, StreamPosition
-from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.session.cluster import Session
 
 log = logging.getLogger(__name__)
@@ -42,7 +43,7 @@ MISSING_S_MAX = 5.0
 class _Troubles:
     """Since when no node has answered, and since when the job waits for nodes."""
 
-    lost_since_s: float | None = None
+    outage: Outage | None = None
     blocked_since_s: float | None = None
 
 
@@ -188,19 +189,17 @@ class JobMonitor:
                 try:
                     status = self.status(hold_s=hold_s, position=position)
                 except (ClusterError, JobLostError) as error:
-                    now_s = time.monotonic()
-                    troubles.lost_since_s = troubles.lost_since_s or now_s
                     if self._session.is_closed:
                         raise JobLostError(self._closed_message()) from error
-                    is_silent = self._session.peers.silences > silences
-                    limit_s = CLUSTER_SILENT_S if is_silent else JOB_LOST_S
-                    if now_s - troubles.lost_since_s > limit_s or not self._session.is_open:
+                    outage = troubles.outage or Outage(self._session, partial(_warn, bar))
+                    troubles.outage = outage
+                    if not outage.allows_retry(is_silent=self._session.peers.silences > silences):
                         raise JobLostError(
                             f"job {self._job_id} could not be reached for "
-                            f"{now_s - troubles.lost_since_s:.0f} s ({error})"
+                            f"{outage.length_s:.0f} s ({error})"
                         ) from error
                 else:
-                    troubles.lost_since_s = None
+                    troubles.outage = None
                     if status.progress.phase in ENDED:
                         return status
                     if position is not None and _is_beyond(status, position):
@@ -233,10 +232,7 @@ class JobMonitor:
             "answer. Start them again; if they are lost for good, delete the job: "
             f"map-reduce release {short_id(self._job_id)}{self._session.flags}"
         )
-        if bar.is_shown:
-            bar.print_line(f"map-reduce: {text}")
-        else:
-            log.warning("%s", text)
+        _warn(bar, text)
 
     def _closed_message(self) -> str:
         if self._session.is_embedded:
@@ -253,6 +249,13 @@ class JobMonitor:
         while self._inputs:
             with contextlib.suppress(IndexError):  # another thread does the same
                 self._inputs.pop().let_go()
+
+
+def _warn(bar: ProgressBar, text: str) -> None:
+    if bar.is_shown:
+        bar.print_line(f"map-reduce: {text}")
+    else:
+        log.warning("%s", text)
 
 
 def _is_beyond(status: JobStatus, position: StreamPosition) -> bool:

@@ -16,6 +16,7 @@ the longer it waits, and different nodes can decide differently:
                                                   at once (refused)         only one can write
     a job, by nodes       nodes with its tasks    JOB_UNKNOWN_S             its tasks run again
     a job, by its client  the client              JOB_LOST_S                an error; it goes on
+                          that is cut off         CUT_OFF_S_MAX
     a cluster             a client                CLUSTER_SILENT_S          an error; trying again
                                                                             helps
     a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
@@ -125,6 +126,10 @@ job. If a job's master dies, other nodes still know the job."""
 
 CLUSTER_SILENT_S = 30.0
 """Nodes that accepted a connection but have not answered for so long are not merely busy."""
+
+CUT_OFF_S_MAX = 1800.0
+"""A client with a running job waits so long for its own network. The time in which its machine
+sleeps does not count."""
 
 SIGN_OF_LIFE_S = 1.0
 """While a node holds a client's request, it checks at this interval whether the client is still

@@ -12,13 +12,14 @@ import msgspec
 import pytest
 
 from map_reduce.client import monitor
+from map_reduce.client.cluster import outage
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.monitor import MISSING_S_MAX
 from map_reduce.client.submission import SubmittedJob
-from map_reduce.errors import JobLostError, Unreachable
+from map_reduce.errors import JobLostError, NotListening, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, CUT_OFF_S_MAX, JOB_LOST_S
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
@@ -43,6 +44,7 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     fake_clock = Clock()
     monkeypatch.setattr(monitor, "time", fake_clock)
+    monkeypatch.setattr(outage, "time", fake_clock)
     return fake_clock
 
 
@@ -54,6 +56,8 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         hearing=lambda name: contextlib.nullcontext(hearing),
         is_open=True,
         is_closed=False,
+        is_embedded=False,
+        entries=(Address("127.0.0.1", 9),),
         check_usable=lambda: None,
         hold_s_max=lambda waited_s: HOLD_S_MAX,
         follow_members=lambda: None,
@@ -102,6 +106,54 @@ def test_nodes_that_accept_connections_get_longer_to_answer(clock: Clock) -> Non
     job._monitor._poller.status = status  # type: ignore[method-assign]
     job.wait()
     assert JOB_LOST_S < clock.now_s - 110.0 < CLUSTER_SILENT_S
+
+
+def make_remote_job(clock, silent_s, probed=Unreachable):
+    """Its nodes are silent for so long, and a probe of the network ends with that error."""
+    job = make_job(clock, iter(()))
+    session, until_s = job._session, clock.now_s + silent_s
+    session.entries = (Address("192.0.2.1", 9),)
+
+    def probe(*_):
+        if clock.now_s < until_s - 15.0:  # the network is back before the job answers
+            raise probed("from the probe")
+
+    def status(*_, **__):
+        clock.now_s += 5.0
+        if clock.now_s > until_s:
+            return DONE
+        session.peers.silences += 1
+        raise Unreachable("no reply")
+
+    session.peers.with_timeout = lambda timeout_s: SimpleNamespace(send=probe)
+    job._monitor._poller.status = status
+    return job
+
+
+def test_a_client_without_its_network_says_so_once_and_goes_on(clock, caplog):
+    make_remote_job(clock, 10 * CLUSTER_SILENT_S).wait()
+    assert len(caplog.messages) == 1
+    assert "has this machine lost its network?" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("probed", "limit_s"),
+    [(Unreachable, CUT_OFF_S_MAX), (NotListening, CLUSTER_SILENT_S)],
+)
+def test_only_a_client_that_is_cut_off_waits_long(clock, probed, limit_s):
+    with pytest.raises(JobLostError, match="could not be reached"):
+        make_remote_job(clock, 2 * CUT_OFF_S_MAX, probed).wait()
+    assert limit_s < clock.now_s - 100.0 < limit_s + 15.0
+
+
+def test_a_transfer_is_repeated_if_the_nodes_are_on_other_machines(clock, monkeypatch):
+    monkeypatch.setattr(outage, "RETRY_S", 0.0)
+    job = make_remote_job(clock, 10 * CLUSTER_SILENT_S)
+    assert outage.despite_outage(job._session, job._monitor._poller.status) == DONE
+    job = make_remote_job(clock, 10.0)
+    job._session.entries = (Address("127.0.0.1", 9),)
+    with pytest.raises(Unreachable):
+        outage.despite_outage(job._session, job._monitor._poller.status)
 
 
 def test_a_waiting_client_warns_once_of_missing_nodes(

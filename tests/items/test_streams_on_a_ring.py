@@ -7,7 +7,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.client import monitor
+from map_reduce.client.cluster import outage
 from map_reduce.errors import JobLostError
 from map_reduce.session.local_cluster import LocalCluster
 
@@ -66,7 +66,7 @@ def test_the_items_before_a_failure_outlive_the_master(gate):
 
 
 def test_a_loop_that_draws_its_bar_notices_that_the_cluster_is_gone(monkeypatch):
-    monkeypatch.setattr(monitor, "JOB_LOST_S", 1.0)
+    monkeypatch.setattr(outage, "JOB_LOST_S", 1.0)
     with (
         LocalCluster(1, slots=1) as cluster,
         ServerInterface(str(cluster.nodes[0].address), quiet=True, progress=True) as server,

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import astuple
 
+from map_reduce.client.cluster.outage import despite_outage
 from map_reduce.client.inputs.items.chunking import pickle_chunks
 from map_reduce.client.items.split_needs import ItemNeeds, NeededBlocks
 from map_reduce.client.pipeline.handle import PipelineHandle
@@ -119,7 +120,9 @@ class _OpenJob:
         split: Split = chunk
         if len(chunk.data) > INLINE_BYTES_MAX:
             name = names.input_block(self.handle.id, next(self._block_numbers))
-            split = chunk.in_block(self.handle._session.blocks.put(name, chunk.data))
+            session = self.handle._session
+            ref = despite_outage(session, lambda: session.blocks.put(name, chunk.data))
+            split = chunk.in_block(ref)
         self.undelivered.append((split, None if needs is None else self._needed.store(needs)))
         self.batches[self.splits] = _SentBatch(chunk, needs, [])
         self.splits += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
+from map_reduce.client.cluster.outage import despite_outage
 from map_reduce.messages import BlockRef, Functions, SideInput, SplitNeeds, names
 from map_reduce.session.cluster import Session
 
@@ -58,6 +59,8 @@ class NeededBlocks:
     def _put(self, block: SharedBytes) -> BlockRef:
         if block.name not in self._stored:
             name = names.shared_block(self._job_id, block.name)
-            self._stored[block.name] = self._session.blocks.put(name, block.data)
+            self._stored[block.name] = despite_outage(
+                self._session, lambda: self._session.blocks.put(name, block.data)
+            )
             self.size_bytes += len(block.data)
         return self._stored[block.name]

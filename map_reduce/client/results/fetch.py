@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from map_reduce.client.cluster.job_poller import JobPoller
+from map_reduce.client.cluster.outage import despite_outage
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
@@ -46,7 +47,7 @@ def fetch_result(ref: BlockRef, path: Path, session: Session) -> Path:
         ClusterError: no node that answers has the results.
     """
     try:
-        return session.blocks.fetch(ref, path)
+        return despite_outage(session, lambda: session.blocks.fetch(ref, path))
     except BlockMissingError:
         with contextlib.suppress(ClusterError):
             JobPoller(session, names.job_of(ref.name), None).status()

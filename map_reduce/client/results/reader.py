@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any
 
+from map_reduce.client.cluster.outage import despite_outage
 from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.results.fetch import ResultPairs, open_parts, read_part_pairs, saved_format
 from map_reduce.errors import ConfigError, JobError
@@ -35,7 +37,7 @@ class ResultReader:
             count += len(parts)
             if count >= status.parts_total:
                 return
-            parts = self._monitor.status(first_part=count).parts
+            parts = despite_outage(self._session, partial(self._monitor.status, count)).parts
 
     def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
         """Yield, for each part, an iterator over its batches of (key, value) pairs."""
