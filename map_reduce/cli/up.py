@@ -25,14 +25,18 @@ def run_up(options: argparse.Namespace) -> int:
     """Set up the cluster, or bring it up to date."""
     from map_reduce.ssh_setup import up  # late: it needs an extra, but `down` does not
 
-    named = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
+    given = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
+    flags = options.python, options.init
+    named = [host.with_flags(*flags).with_flags(host.python, host.init) for host in given]
     changes = {"python_version": PYTHON, **_read_common_flags(options)}
-    for name in ("python", "port", "folder", "packages"):
+    for name in ("port", "folder", "packages"):
         if (value := getattr(options, name)) is not None:
             changes[name] = value
     if options.requirements is not None:
         changes["requirements"] = options.requirements and os.path.abspath(options.requirements)
     with lock_deployment() as known, _explain_interruption():
+        if not named:
+            changes["hosts"] = tuple(host.with_flags(*flags) for host in known.hosts)
         deployment = apply_flags(known, changes, options.env)
         problems = up.bring_up(deployment, named, options.wait, _show)
     if os.environ.get(ADDRESS_VARIABLE):

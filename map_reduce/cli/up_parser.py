@@ -34,7 +34,17 @@ def add_up_and_down(commands: Any) -> None:
         help="send all packages of this machine, in their versions; the same as --packages all",
     )
     add("--requirements", action=StoreOnce, metavar="FILE", help="packages to install, as for pip")
-    add("--python", metavar="PROGRAM", help="Python on the hosts (default: found on their PATH)")
+    add(
+        "--python",
+        metavar="PROGRAM",
+        help="Python on the named hosts, or on all if none is named (default: found on the PATH)",
+    )
+    add(
+        "--init",
+        action=StoreOnce,
+        metavar="LINE",
+        help="a line of shell to run first on those hosts, such as 'module load python'",
+    )
     add("--port", type=int, help="the first of the two ports of each node (default 9000)")
     add("--folder", help="folder on the hosts (default ~/.local/share/map-reduce)")
     add(

@@ -153,6 +153,22 @@ def _end_earlier_agents(title: str) -> None:
         Path("/proc/self/comm").write_text(name)
 
 
+def _find_other_cluster(own_id: str, address: str, port: int) -> str:
+    """Return the id of another cluster whose node ``up`` has started at this port, or "".
+
+    The node's command line tells it, and other users can read that too.
+    """
+    seed = f"--join=[{address}]:{port}" if ":" in address else f"--join={address}:{port}"
+    for pid in _list_processes():
+        words = [*map(os.fsdecode, _read_process(pid, "cmdline"))]
+        if words[1:4] == ["-m", "map_reduce", "node"] and seed in words:
+            match Path(words[0]).parts:
+                case (*_, cluster_id, node, "releases", _, "bin", "python"):
+                    if cluster_id != own_id and node == address.replace(":", "-"):
+                        return str(cluster_id)
+    return ""
+
+
 def _list_packages(prefix: Path) -> str:
     return " ".join(sorted(path.name for path in prefix.glob("lib/*/site-packages/*.dist-info")))
 
@@ -182,7 +198,9 @@ class HostAgent:
         self._address = ""
         self._listeners: list[socket.socket] = []
 
-    def inspect(self, name: str, folder: str, cluster_id: str, address: str) -> dict[str, Any]:
+    def inspect(
+        self, name: str, folder: str, cluster_id: str, address: str, port: int
+    ) -> dict[str, Any]:
         """Return the facts of this host. Without an address, take that which ssh has reached."""
         if not Path("/proc/self/environ").exists():
             raise StepError("does not run Linux; start its node with map-reduce node")
@@ -195,6 +213,7 @@ class HostAgent:
         self._folder = base / cluster_id / self._address.replace(":", "-")
         existing = next(path for path in (self._folder, *self._folder.parents) if path.exists())
         node = self._read_node("node.json")
+        python = Path(sys._base_executable).resolve()  # type: ignore[attr-defined]
         return {
             "address": self._address,
             "folder": str(self._folder),
@@ -203,11 +222,12 @@ class HostAgent:
             "releases": [
                 path.parent.name
                 for path in self._folder.glob("releases/*/complete")
-                if (path.parent / "bin" / "python").exists()
+                if (path.parent / "bin" / "python").resolve() == python
                 and path.read_text() == _list_packages(path.parent)
             ],
             "certificates": digest_files(read_certificates(self._folder / "certs")),
             "running": node and node["setup"],
+            "other_cluster": _find_other_cluster(cluster_id, self._address, port),
         }
 
     def listen(self, ports: list[int]) -> None:

@@ -59,20 +59,28 @@ class Fleet:
 
     def _connect(self, name: str) -> None:
         self.say(name, "connecting")
+        facts = self.facts[name] = self.log_in(self.hosts[name])
+        self.hosts[name] = msgspec.structs.replace(self.hosts[name], address=facts.address)
+
+    def log_in(self, host: SshHost) -> HostFacts:
+        """Start the agent that answers further requests to this host. Raises HostError."""
+        name = host.name
         with self._lock:
             if self._is_closed:
                 raise HostError("the command was interrupted")
-            self._connections[name] = SshConnection(self._deployment, name)
+            if earlier := self._connections.get(name):
+                earlier.close()
+            self._connections[name] = SshConnection(self._deployment, host)
         told = self.request(
             name,
             "inspect",
             name=name,
             folder=self._deployment.folder,
             cluster_id=self._deployment.cluster_id,
-            address=self.hosts[name].address,
+            address=host.address,
+            port=self._deployment.port,
         )
-        self.facts[name] = msgspec.convert(told, HostFacts)
-        self.hosts[name] = SshHost(name, self.facts[name].address)
+        return msgspec.convert(told, HostFacts)
 
     def request(
         self, name: str, request: str, files: Sequence[Path] = (), /, **arguments: Any
@@ -100,7 +108,7 @@ class Fleet:
         """Whether a host of the cluster answers neither to ssh nor at the port of its node."""
         return (
             isinstance(self.failures.get(name), HostUnreachableError)
-            and self.hosts[name] in self._deployment.hosts
+            and any(host.name == name for host in self._deployment.hosts)
             and name not in self.running
         )
 

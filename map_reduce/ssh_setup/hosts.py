@@ -1,8 +1,9 @@
-"""Reads the names of hosts, as users write them on the command line or in a file."""
+"""Reads hosts and their flags, as users write them on the command line or in a file."""
 
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable
 
 import msgspec
@@ -13,6 +14,9 @@ from map_reduce.errors import ConfigError, MapReduceError
 # characters that mean nothing to a shell are allowed.
 _DESTINATION = re.compile(r"(\w[\w.@-]*@)?[\w:][\w.:-]*", re.ASCII)
 _ADDRESS = re.compile(r"[\w:][\w.:-]*", re.ASCII)
+
+HOST_FLAGS = ("--python", "--init")
+"""These belong to the hosts that they are given with."""
 
 
 class HostError(MapReduceError):
@@ -25,10 +29,25 @@ class SshHost(msgspec.Struct, frozen=True):
     Attributes:
         name: what ssh is given, such as ``alice@a``.
         address: where nodes and clients reach it; "" until the host has told.
+        python: its program; "": look for it. None: the flag was not given.
+        init: a line of shell that runs before Python; "": none. None: the flag was not given.
     """
 
     name: str
     address: str = ""
+    python: str | None = None
+    init: str | None = None
+
+    def with_flags(self, python: str | None = None, init: str | None = None) -> SshHost:
+        """Return this host with those flags that are given. Raises ConfigError."""
+        for flag, value in zip(HOST_FLAGS, (python, init), strict=True):
+            if value and not value.replace("\t", " ").isprintable():
+                raise ConfigError(f"{flag} of {self.name} must be one line of printable text")
+        return msgspec.structs.replace(
+            self,
+            python=self.python if python is None else python,
+            init=self.init if init is None else init,
+        )
 
 
 def parse_host(text: str) -> SshHost:
@@ -48,26 +67,51 @@ def parse_host(text: str) -> SshHost:
 
 
 def parse_hosts_file(text: str) -> list[SshHost]:
-    """Read hosts that are separated by white space; ``#`` begins a comment. Raises ConfigError."""
-    return [
-        parse_host(word) for line in text.splitlines() for word in line.partition("#")[0].split()
-    ]
+    """Read lines of hosts and their flags, quoted as in a shell; ``#`` begins a comment.
+
+    Raises:
+        ConfigError: a line is invalid.
+    """
+    hosts = []
+    for number, line in enumerate(text.splitlines(), 1):
+        try:
+            hosts += _parse_line(line)
+        except (ConfigError, ValueError) as error:
+            raise ConfigError(f"line {number} of the file of hosts: {error}") from error
+    return hosts
+
+
+def _parse_line(line: str) -> list[SshHost]:
+    hosts, flags = [], {}
+    words = iter(shlex.split(line, comments=True))
+    for word in words:
+        flag, has_value, attached = word.partition("=")
+        if not flag.startswith("-"):
+            if flags:  # more likely a word of an unquoted value than a host
+                raise ConfigError("write the hosts first, and quote a value that has spaces")
+            hosts.append(parse_host(word))
+            continue
+        value = attached if has_value else next(words, None)
+        if flag not in HOST_FLAGS or value is None or not hosts:
+            raise ConfigError("write HOST, which --python PROGRAM and --init 'LINE' can follow")
+        flags[flag.removeprefix("--")] = value
+    return [host.with_flags(**flags) for host in hosts]
 
 
 def merge_hosts(known: Iterable[SshHost], named: Iterable[SshHost]) -> list[SshHost]:
-    """Return each host once, the known ones first.
+    """Return each host once, the known ones first, with the flags that it was given last.
 
     Raises:
         ConfigError: a host is given another address than it has.
     """
     merged = {host.name: host for host in known}
     for host in named:
-        earlier = merged.get(host.name)
-        if earlier is None or not earlier.address:
-            merged[host.name] = host
-        elif host.address not in ("", earlier.address):
+        earlier = merged.get(host.name, host)
+        if earlier.address and host.address not in ("", earlier.address):
             raise ConfigError(
                 f"{host.name} has the address {earlier.address}; to change it, first remove the "
                 f"host with map-reduce down {host.name}"
             )
+        earlier = msgspec.structs.replace(earlier, address=earlier.address or host.address)
+        merged[host.name] = earlier.with_flags(host.python, host.init)
     return [*merged.values()]

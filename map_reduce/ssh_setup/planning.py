@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.errors import ConfigError
+from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.ssh_setup.agent import WORKER_VARIABLES
 from map_reduce.ssh_setup.state import Deployment
@@ -55,15 +56,18 @@ class NodeSetup(msgspec.Struct, frozen=True):
 
     release: str
     environment: dict[str, str]
+    init: str = ""
 
 
 class HostFacts(msgspec.Struct, frozen=True):
     """What a host has told about itself.
 
     Attributes:
-        releases: those that are completely installed, and whose packages nobody has changed.
+        releases: those that are completely installed for the Python that the host uses, and whose
+            packages nobody has changed.
         certificates: a digest of those that it has.
         running: the setup of its node; None if no node runs.
+        other_cluster: the id of the cluster that has the port, if it is not this one; else "".
     """
 
     address: str
@@ -73,6 +77,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     releases: tuple[str, ...]
     certificates: str
     running: NodeSetup | None
+    other_cluster: str = ""
 
 
 class HostPlan(NamedTuple):
@@ -111,6 +116,18 @@ def lack_of_room(facts: HostFacts, installed_bytes: int) -> str:
     return (
         f"has no room: {facts.free_bytes >> 20} MiB are free for {facts.folder}, and "
         f"{needed >> 20} MiB are needed; free some space, or choose another disk with --folder"
+    )
+
+
+def describe_other_cluster(name: str, facts: HostFacts, port: int) -> str:
+    """Return the message for a host whose port belongs to another cluster."""
+    return (
+        f"port {port} belongs to a cluster that is already there ({facts.other_cluster}). To use "
+        "it, run map-reduce certs issue --client NAME --folder "
+        "~/.local/state/map-reduce/deployment/certs on the machine that has set it up, copy the "
+        f"new folder to this machine, and run map-reduce use {Address(facts.address, port)} "
+        f"--certs FOLDER, with --through {name} if only ssh reaches the host. For a second "
+        "cluster, choose other ports with --port"
     )
 
 

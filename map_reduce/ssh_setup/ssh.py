@@ -23,16 +23,21 @@ from typing import Any
 
 from map_reduce.errors import ConfigError
 from map_reduce.ssh_setup import agent
-from map_reduce.ssh_setup.hosts import HostError
+from map_reduce.ssh_setup.hosts import HostError, SshHost
 from map_reduce.ssh_setup.state import Deployment
 
 FIRST_REPLY_S_MAX = 90.0
 REPLY_S_MAX = 1800.0
 """Long enough to send large packages. A host that has gone is noticed sooner, by ssh."""
 
+INIT_LINES_MAX = 8
+"""How much of a failed line's output is shown. ``module`` tells the cause before its advice."""
+
 CLOSE_S_MAX = 2.0
+INIT_FAILED_STATUS = 96
 NO_PYTHON_STATUS = 97
 SSH_FAILED_STATUS = 255
+NO_ANSWER = "no answer"
 
 OPTIONS = (
     "BatchMode=yes",  # the questions of several hosts would mix on the terminal
@@ -56,12 +61,14 @@ class HostUnreachableError(HostError):
     """A host does not answer ssh, or has stopped answering."""
 
 
-def ssh_command(deployment: Deployment, name: str) -> list[str]:
+def ssh_command(deployment: Deployment, host: SshHost) -> list[str]:
     """Return the command that starts the right Python on a host, and runs the source it is sent."""
     version = deployment.python_version
     # uv installs into ~/.local/bin, which is rarely on the PATH of a command that ssh runs.
     usual = [f"python{version}", "python3", f"~/.local/bin/python{version}"]
-    pythons = [deployment.python] if deployment.python else usual
+    if host.python is None and deployment.python:
+        usual.insert(0, deployment.python)
+    pythons = [host.python] if host.python else usual
     fits = f"import sys; assert sys.version_info[:2] == ({version.replace('.', ', ')})"
     run = "import sys; s = sys.stdin.buffer; exec(s.read(int(s.readline())))"
     script = (
@@ -70,25 +77,45 @@ def ssh_command(deployment: Deployment, name: str) -> list[str]:
     )
     # The command begins in the home folder, and the quotes would hide "~" from the shell.
     pythons = ["." + path[1:] if path.startswith("~/") else path for path in pythons]
+    command = shlex.join(["/bin/sh", "-c", script, "sh", *pythons])
     return [
         *deployment.ssh,
         *(("-F", deployment.ssh_config) if deployment.ssh_config else ()),
         *(word for option in OPTIONS for word in ("-o", option)),
-        *("-T", "--", name),
-        shlex.join(["/bin/sh", "-c", script, "sh", *pythons]),
+        *("-T", "--", host.name),
+        _prepend_init(command) if host.init else command,
     ]
 
 
-def explain_exit(deployment: Deployment, name: str, status: int, output: str) -> HostError:
+def _prepend_init(command: str) -> str:
+    """Return a command that first runs a line from standard input in a login shell.
+
+    Only login shells have functions such as ``module``. Standard input waits in descriptor 9,
+    where neither the shell's profile nor the line consumes it.
+    """
+    steps = (
+        f'trap "exit {INIT_FAILED_STATUS}" EXIT; IFS= read -r map_reduce_init <&9; '
+        f'eval "$map_reduce_init" >&2 9<&- || exit; cd; exec {command} <&9 9<&-'
+    )
+    login = 'exec "$(command -v bash || echo /bin/sh)" -l -c "$1" 9<&0 </dev/null'
+    return shlex.join(["/bin/sh", "-c", login, "sh", steps])
+
+
+def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str) -> HostError:
     """Return the error for a connection that has ended with this status and these messages."""
-    version = deployment.python_version
+    version, name = deployment.python_version, host.name
     if status == NO_PYTHON_STATUS:
-        where = f"at {deployment.python}" if deployment.python else "on its PATH"
+        where = f"at {host.python}" if host.python else "on its PATH"
         return HostError(
             f"has no Python {version} {where}; install it (without root: uv python install "
-            f"{version}), or name it with --python"
+            f"{version}), name it with --python, or load it with --init"
         )
     lines = [line.strip() for line in output.splitlines() if line.strip()]
+    if status == INIT_FAILED_STATUS:
+        return HostError(
+            f"its --init line has failed ({' / '.join(lines[-INIT_LINES_MAX:]) or 'no message'}); "
+            "correct it with map-reduce up HOST --init LINE, or remove it with --init ''"
+        )
     causes = [line for line in lines if not _CONSEQUENCE.search(line)]
     cause = (causes or lines or [f"status {status}"])[-1]
     if status != SSH_FAILED_STATUS:
@@ -101,18 +128,20 @@ def explain_exit(deployment: Deployment, name: str, status: int, output: str) ->
         cure = f"for a file of hosts, write --hosts {name}"
     elif "Could not resolve" in cause:
         cure = "correct the name, or describe the host in ~/.ssh/config"
+    elif host.init and cause == NO_ANSWER:
+        cure += ", and that its --init line ends"
     return HostUnreachableError(f"cannot be reached ({cause}); {cure}")
 
 
 class SshConnection:
     """The agent on one host. Raises ConfigError if there is no ssh."""
 
-    def __init__(self, deployment: Deployment, name: str) -> None:
-        self._deployment, self._name = deployment, name
+    def __init__(self, deployment: Deployment, host: SshHost) -> None:
+        self._deployment, self._host = deployment, host
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         try:
             self._process = subprocess.Popen(
-                ssh_command(deployment, name),
+                ssh_command(deployment, host),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
@@ -129,7 +158,7 @@ class SshConnection:
         self._source = inspect.getsource(agent).encode()  # until it has been sent
         self._last_output = b""  # of the login shell
         self._replies: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
-        threading.Thread(target=self._read_replies, name=f"ssh {name}", daemon=True).start()
+        threading.Thread(target=self._read_replies, name=f"ssh {host.name}", daemon=True).start()
 
     def _read_replies(self) -> None:
         assert self._process.stdout is not None
@@ -139,7 +168,7 @@ class SshConnection:
                 for line in output:
                     if line.startswith(mark) and line.endswith(b"\n"):
                         self._replies.put(json.loads(line[len(mark) :]))
-                    elif line.strip():
+                    elif line.strip() and not line.startswith(mark):  # a reply can have secrets
                         self._last_output = line
         finally:
             self._replies.put(None)
@@ -169,6 +198,8 @@ class SshConnection:
     def _send(self, line: str, files: Sequence[Path]) -> None:
         if source := self._source:
             self._source = b""
+            if self._host.init:
+                self._input.write(f"{self._host.init}\n".encode())
             self._input.write(b"%d\n%b" % (len(source), source))
         self._input.write(f"{line}\n".encode())
         for path in files:
@@ -179,10 +210,10 @@ class SshConnection:
     def _explain_end(self) -> HostError:
         self._replies.put(None)  # for later requests
         if (status := self._await_end()) < 0:
-            return explain_exit(self._deployment, self._name, SSH_FAILED_STATUS, "no answer")
+            return explain_exit(self._deployment, self._host, SSH_FAILED_STATUS, NO_ANSWER)
         self._errors.seek(0)
         output = (self._errors.read() or self._last_output).decode(errors="replace")
-        return explain_exit(self._deployment, self._name, status, output)
+        return explain_exit(self._deployment, self._host, status, output)
 
     def _await_end(self) -> int:
         try:

@@ -31,7 +31,7 @@ class Deployment(msgspec.Struct, frozen=True):
     Attributes:
         is_up: whether nodes may be running.
         python_version: the minor version of Python on the nodes.
-        python: the program on the hosts; "": look for it.
+        python: only in files of older versions: tried first on hosts that name no program.
         folder: where the hosts keep programs, certificates and data.
         packages: which optional packages of this machine the hosts get.
         requirements: the path of the requirements file on this machine, or "".

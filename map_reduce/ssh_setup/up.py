@@ -63,6 +63,8 @@ class Rollout:
         """Do all steps, and return the problems of the ring."""
         fleet, known = self._fleet, {host.name for host in self._deployment.hosts}
         fleet.connect()
+        if self._leave_out_taken_hosts() and not fleet.running:
+            return ["nothing has been changed"]  # the user hardly wants a second cluster beside it
         self._check_addresses()
         self._check_ports()
         client_certs = issue_certificates((fleet.hosts[name] for name in fleet.usable), self._show)
@@ -86,6 +88,15 @@ class Rollout:
             f"this cluster{'' if count > 2 else '; it needs three nodes to survive a loss'}"
         )
         return []
+
+    def _leave_out_taken_hosts(self) -> bool:
+        """Return whether any host has a node of another cluster at the port."""
+        fleet, errors = self._fleet, dict[str, HostError]()
+        for name in fleet.usable:
+            if other := (facts := fleet.facts[name]).other_cluster:
+                text = planning.describe_other_cluster(name, facts, self._deployment.port)
+                fleet.failures[name] = errors.setdefault(other, HostError(text))
+        return bool(errors)
 
     def _check_addresses(self) -> None:
         fleet, owners = self._fleet, dict[str, str]()
@@ -170,7 +181,8 @@ class Rollout:
     def _setup(self, name: str) -> NodeSetup:
         facts = self._fleet.facts[name]
         release = planning.choose_release(facts, self._releases[facts.platform].name)
-        return NodeSetup(release, planning.expose_to_workers(self._deployment.environment))
+        environment = planning.expose_to_workers(self._deployment.environment)
+        return NodeSetup(release, environment, self._fleet.hosts[name].init or "")
 
     def _prepare(self, name: str) -> None:
         """Do all that does not disturb a running node."""
@@ -198,7 +210,13 @@ class Rollout:
             fleet.say(name, "is up to date")
 
     def _remember(self, names: set[str]) -> None:
-        hosts = tuple(host for name, host in self._fleet.hosts.items() if name in names)
+        """A host keeps its earlier flags until new ones have worked, so that down can log in."""
+        fleet, earlier = self._fleet, {host.name: host for host in read_deployment().hosts}
+        hosts = tuple(
+            host if name in fleet.facts else earlier.get(name, host)
+            for name, host in fleet.hosts.items()
+            if name in names
+        )
         self._deployment = msgspec.structs.replace(self._deployment, hosts=hosts, is_up=True)
         save_deployment(self._deployment)
 
@@ -256,6 +274,8 @@ class Rollout:
             if (earlier := self._fleet.facts[name].running) and name not in self._fleet.running:
                 self._fleet.say(name, "going back to what it ran")
                 try:
+                    if earlier.init != self._setup(name).init:
+                        self._fleet.log_in(self._fleet.hosts[name].with_flags(init=earlier.init))
                     self._start_with(name, earlier)
                 except HostError as second:
                     raise HostError(f"{error}; and it could not go back: {second}") from second

@@ -75,15 +75,20 @@ def test_a_node_that_was_told_to_stop_is_awaited_and_not_taken_for_running(conne
             node.kill()
 
 
-def test_a_release_whose_packages_were_changed_does_not_count(connect):
+@pytest.mark.parametrize("changed", ["packages", "python"])
+def test_a_release_with_other_packages_or_another_python_does_not_count(connect, changed):
     release = Path(connect().facts["a"].folder) / "releases" / "one"
     package = release / "lib" / "python3" / "site-packages" / "tool-1.dist-info"
     package.mkdir(parents=True)
     (release / "bin").mkdir()
-    (release / "bin" / "python").touch()
+    (release / "bin" / "python").symlink_to(sys._base_executable)
     (release / "complete").write_text(package.name)
     assert connect().facts["a"].releases == ("one",)
-    package.rename(package.with_name("tool-2.dist-info"))
+    if changed == "packages":
+        package.rename(package.with_name("tool-2.dist-info"))
+    else:
+        (release / "bin" / "python").unlink()
+        (release / "bin" / "python").touch()
     assert connect().facts["a"].releases == ()
 
 

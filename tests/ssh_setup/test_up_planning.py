@@ -49,7 +49,7 @@ def test_the_name_of_python_stays_text_for_the_hosts_shell(tmp_path):
     python.symlink_to(sys.executable)
 
     def run(path):
-        *ssh, remote = ssh_command(Deployment(python=str(path)), "al@a")
+        *ssh, remote = ssh_command(Deployment(), SshHost("al@a", python=str(path)))
         assert ssh[-2:] == ["--", "al@a"]
         assert "HostKey" not in " ".join(ssh)
         return subprocess.run(["sh", "-c", remote], input=b"8\nprint(7)", capture_output=True)
@@ -61,7 +61,7 @@ def test_the_name_of_python_stays_text_for_the_hosts_shell(tmp_path):
 def test_a_python_that_uv_has_installed_is_found(tmp_path):
     (tmp_path / ".local/bin").mkdir(parents=True)
     (tmp_path / f".local/bin/python{PYTHON}").symlink_to(sys.executable)
-    command = ["/bin/sh", "-c", ssh_command(Deployment(), "a")[-1]]
+    command = ["/bin/sh", "-c", ssh_command(Deployment(), SshHost("a"))[-1]]
     bare = {**os.environ, "PATH": "/nowhere"}
     assert subprocess.check_output(command, input=b"8\nprint(7)", cwd=tmp_path, env=bare) == b"7\n"
 
@@ -76,13 +76,13 @@ def test_a_python_that_uv_has_installed_is_found(tmp_path):
     ],
 )
 def test_the_cause_is_found_among_the_messages_of_ssh(output, words, is_unreachable):
-    error = explain_exit(Deployment(), "a", 255, output)
+    error = explain_exit(Deployment(), SshHost("a"), 255, output)
     assert words in str(error)
     assert isinstance(error, HostUnreachableError) == is_unreachable
 
 
 def test_a_file_in_place_of_a_host_is_recognised():
-    assert "--hosts" in str(explain_exit(Deployment(), __file__, 255, "Could not resolve"))
+    assert "--hosts" in str(explain_exit(Deployment(), SshHost(__file__), 255, "Could not resolve"))
 
 
 @pytest.mark.parametrize(
