@@ -177,6 +177,9 @@ class NoNodeError(ClusterError):
     untrusted = False
     """Whether a node is running there, but the credentials or the versions do not fit."""
 
+    other_protocol = 0
+    """The number of the protocol that a node speaks there, if it is not this version's; else 0."""
+
 
 class Unreachable(ClusterError):
     """No reply within the deadline. The request may or may not have been carried out."""
@@ -184,8 +187,8 @@ class Unreachable(ClusterError):
     connected = False
     """Whether the node accepted the connection: then it is there, and busy or frozen."""
 
-    is_incompatible = False
-    """Whether the node has answered that it speaks another protocol."""
+    other_protocol = 0
+    """The number of the node's protocol, if it has answered that it speaks another; else 0."""
 
 
 class NotListening(Unreachable):

@@ -36,13 +36,14 @@ from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
-from map_reduce.server.discovery import certs_in_use, find_cluster
+from map_reduce.server.discovery import certs_in_use, find_cluster, find_origin
 from map_reduce.server.health import ADVICE
 from map_reduce.server.hostnames import own_host
 from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.roles import WARN_DAYS, Role
 from map_reduce.util import native
+from map_reduce.util.advice import Origin, upgrade_nodes
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.machine import memory_bytes
 
@@ -196,31 +197,35 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         yield CheckResult(
             f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
         )
+    origin = find_origin(member.address for member in report.nodes)
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:
         text = f"the nodes run Python {', '.join(sorted(pythons))}, and this is Python {PYTHON}"
-        yield CheckResult(text, 1, "submit jobs with the same Python version as the nodes")
-    yield from _check_builds(report.nodes.values())
+        restart = upgrade_nodes(origin, at_once=True)
+        advice = f"use the nodes' Python here; or, to give them Python {PYTHON}, {restart}"
+        yield CheckResult(text, 1, advice)
+    yield from _check_builds(report.nodes.values(), origin)
     if size in SMALL_RING_WARNINGS:
         yield CheckResult(SMALL_RING_WARNINGS[size], is_note=True)
 
 
-def _check_builds(nodes: Iterable[NodeStatus]) -> Iterator[CheckResult]:
+def _check_builds(nodes: Iterable[NodeStatus], origin: Origin) -> Iterator[CheckResult]:
     """A client with other code is only a note, because clients are upgraded last."""
     places: dict[str, list[Member]] = {}
     for node in nodes:
         build = describe_build(node.version, node.code_digest)
         places.setdefault(build, []).append(node.member)
     own = describe_this_build()
+    advice = f"to give the nodes this machine's version, {upgrade_nodes(origin)}"
     if len(places) > 1:
         lines = [f"{build} on {list_nodes(places[build])}" for build in sorted(places)]
         text = "\n           ".join(["the nodes run different versions:", *lines])
-        yield CheckResult(text, 1, "finish the upgrade, one node after another")
+        yield CheckResult(text, 1, advice)
     elif own in places:
         yield CheckResult(f"the nodes run map-reduce {own}, as this machine does")
     elif places:
         text = f"the nodes run map-reduce {min(places)}, and this machine has {own}"
-        yield CheckResult(text, is_note=True)
+        yield CheckResult(f"{text}\n         they work together; {advice}", is_note=True)
 
 
 def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import warnings
 from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
@@ -39,24 +40,42 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         except NoNodeError as error:
             if found.binding or (error.untrusted and (certs or found.certs_folder)):
                 raise  # with expired certificates, for example, the cluster is still there
-            ignored = f"; {found.source} names a cluster, but none of its nodes answers"
-            ignored += f" ({error})" if error.untrusted else ""
+            if error.other_protocol:
+                ignored = f"; {found.source} names a cluster of another version"
+                _warn_of_unused_cluster(str(error))
+            else:
+                ignored = f"; {found.source} names a cluster, but none of its nodes answers"
+                ignored += f" ({error})" if error.untrusted else ""
         else:
             if session.python == PYTHON:
                 return session, f"using the cluster at {found.addresses[0]} ({found.source})"
             session.close()
-            mismatch = f"Python {session.python}, and this is Python {PYTHON}"
+            mismatch = _describe_other_python(found, session.python)
             if found.binding:
-                raise ConfigError(
-                    f"the cluster at {found.addresses[0]} ({found.source}) runs {mismatch}; "
-                    "functions can be sent only between equal minor versions. Run this program "
-                    f"with Python {session.python}, or start a cluster with this Python: "
-                    "map-reduce cluster"
-                )
-            ignored = f"; {found.source} names a cluster that runs {mismatch}"
+                raise ConfigError(mismatch)
+            ignored = f"; {found.source} names a cluster that runs Python {session.python}"
+            _warn_of_unused_cluster(mismatch)
     session, slots = _start_embedded(slots)
     workers = f"{slots} worker{'s' if slots > 1 else ''}"
     return session, f"no cluster, so this process runs its own node with {workers}{ignored}"
+
+
+def _describe_other_python(found: ClusterLocation, python: str) -> str:
+    from map_reduce.server.discovery import find_origin
+    from map_reduce.util.advice import upgrade_nodes
+
+    return (
+        f"the cluster at {found.addresses[0]} ({found.source}) runs Python {python}, and this is "
+        f"Python {PYTHON}; functions can be sent only between equal minor versions. Run this "
+        f"program with Python {python}. Or, to give the nodes Python {PYTHON}, "
+        f"{upgrade_nodes(find_origin(found.addresses), at_once=True)}"
+    )
+
+
+def _warn_of_unused_cluster(reason: str) -> None:
+    """Warn at the line that makes the ``ServerInterface``, since ``quiet`` hides notices."""
+    text = f"jobs run in this process, not on the cluster: {reason}"
+    warnings.warn(text, RuntimeWarning, stacklevel=4)
 
 
 def _start_embedded(slots: int | None) -> tuple[Session, int]:

@@ -33,12 +33,13 @@ def contact_cluster(
 
     Raises:
         NoNodeError: none answers within 3 seconds, or the time for silent nodes is over; the
-            message has all errors.
+            message has all errors, or only that of a node with another protocol.
     """
     start_s = time.monotonic()
     silent_s_max = CLUSTER_SILENT_S if silent_s_max is None else silent_s_max
     busy, untrusted = True, False
     problems: list[str] = []
+    incompatible: Unreachable | None = None
     round_s = CONNECT_TIMEOUT_S
     while busy and time.monotonic() - start_s < silent_s_max:
         problems, busy, untrusted = [], False, False
@@ -53,7 +54,7 @@ def contact_cluster(
                 problems.append(str(error))
                 untrusted = untrusted or isinstance(error, NotTrusted)
                 if isinstance(error, Unreachable):
-                    untrusted = untrusted or error.is_incompatible
+                    incompatible = error if error.other_protocol else incompatible
                     busy = busy or error.connected
                 busy = busy or time.monotonic() - start_s < start_s_max
                 continue
@@ -63,6 +64,7 @@ def contact_cluster(
                 left_s = start_s + silent_s_max - time.monotonic()
                 round_s = max(CONNECT_TIMEOUT_S, min(2 * round_s, left_s))
             time.sleep(CONNECT_RETRY_S)
-    failure = NoNodeError("; ".join(problems))
-    failure.untrusted = untrusted
+    failure = NoNodeError(str(incompatible or "; ".join(problems)))
+    failure.untrusted = untrusted or incompatible is not None
+    failure.other_protocol = incompatible.other_protocol if incompatible else 0
     raise failure

@@ -108,6 +108,8 @@ class RingJoiner:
         try:
             seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
+            if error.other_protocol:
+                raise Refused(f"cannot join {error}. Install one version on all nodes") from None
             raise Refused(f"none of the nodes to join answers: {error}") from None
         self._check_compatible(seed, remote)
         return remote.cluster_id

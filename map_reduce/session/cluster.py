@@ -469,6 +469,17 @@ def connect_to_location(
     return session
 
 
+def _advise_upgrade(protocol: int, addresses: Sequence[Address]) -> str:
+    """Say how to upgrade the older side, if the nodes at ``addresses`` speak another protocol."""
+    from map_reduce.server.discovery import find_origin
+    from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
+    from map_reduce.util.advice import UPGRADE_CLIENT, upgrade_nodes
+
+    if protocol > PROTOCOL_NUMBER:
+        return f"To upgrade this machine, {UPGRADE_CLIENT}"
+    return f"To upgrade the nodes, {upgrade_nodes(find_origin(addresses), at_once=True)}"
+
+
 def connect(
     addresses: Sequence[Address], transport: Transport, silent_s_max: float | None = None
 ) -> Session:
@@ -488,6 +499,8 @@ def connect(
 
         address, reply = contact_cluster(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
+        if error.other_protocol:
+            error.args = (f"{error}. {_advise_upgrade(error.other_protocol, addresses)}",)
         if error.untrusted:  # the message has the cure, which is not to start the node
             raise
         raise NoNodeError(

@@ -114,7 +114,9 @@ def refuse_second_cluster(path: Path) -> None:
     transport = PyroTransport(credentials(token_file=token_file))
     try:
         session = connect(addresses, transport)
-    except NoNodeError:
+    except NoNodeError as error:
+        if error.other_protocol:
+            raise ConfigError(f"{path} names a cluster that still runs. {error}") from None
         return  # that cluster has ended
     finally:
         transport.close()

@@ -10,6 +10,7 @@ Nodes and clients talk over Pyro4. A node in a script needs no network (``server
       connection_pool.py   the calling side's connections; ``resolver.py`` looks up host names
       pyro_server.py       the answering side, with its limits
       handshake.py         the first messages on a connection, which prove who is calling
+      protocol_version.py  the protocol's number, and which versions work together
       channel.py           frames over one socket; see ``frame_body.py`` and ``compression.py``
     wire.py              messages as bytes; ``roles.py`` says who may send which
     credentials.py       tokens and certificates; ``authority.py`` and ``certificates.py`` make them

@@ -35,14 +35,12 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import hmac
-import re
 import secrets
 import ssl
 from typing import NamedTuple
 
 from Pyro4 import message
 
-from map_reduce._version import VERSION
 from map_reduce.errors import NotTrusted, ProtocolError
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.channel import Channel, ConnectionLost
@@ -54,12 +52,13 @@ from map_reduce.transport.credentials import (
     identify_caller,
 )
 from map_reduce.transport.frame_body import GREETING_BYTES_MAX, GREETING_HEAD, read_greeting
+from map_reduce.transport.protocol_version import (
+    PROTOCOL,
+    REFUSAL,
+    describe_mismatch,
+    find_other_protocol,
+)
 from map_reduce.transport.roles import Caller, Role
-
-PROTOCOL = "map-reduce/5"
-"""The number changes with the format."""
-
-ANY_PROTOCOL = re.compile(r"map-reduce/\d+")
 
 CONTROL = "control"
 """The name of a node's control daemon in greetings."""
@@ -78,6 +77,10 @@ class GreetingRefused(ConnectionError):
 
 class OtherProtocol(GreetingRefused):
     """A node of an incompatible version listens there."""
+
+    def __init__(self, protocol: int, version: str) -> None:
+        super().__init__(f"the node runs {describe_mismatch(protocol, version)}")
+        self.protocol = protocol
 
 
 class CallerRejected(ConnectionError):
@@ -165,10 +168,7 @@ def _check_hello(hello: str, plane: str, words_max: int) -> str:
     """The third word of a hello, or "". Raises Rejected if it is meant for another daemon."""
     words = hello.split(" ")
     if words[0] != PROTOCOL or len(words) > words_max:
-        raise CallerRejected(
-            f"this node speaks {PROTOCOL}, as map-reduce {VERSION} does: another version, program "
-            "or proof"
-        )
+        raise CallerRejected(REFUSAL)
     if len(words) < 2 or not hmac.compare_digest(words[1], plane):
         raise CallerRejected("another node answers at this address")
     return words[2] if len(words) == 3 else ""
@@ -238,13 +238,9 @@ def _receive_welcome(channel: Channel, deadline: float) -> str:
     frame = channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX)
     text = read_greeting(frame.body)
     if frame.kind == message.MSG_CONNECTFAIL:
-        refusal = f"it refused the greeting: {text[:200]!r}"
-        if (theirs := ANY_PROTOCOL.search(text)) and theirs[0] != PROTOCOL:
-            raise OtherProtocol(
-                f"{refusal}; this is map-reduce {VERSION}, which speaks {PROTOCOL}: install one "
-                "version on all nodes and clients"
-            )
-        raise GreetingRefused(refusal)
+        if other := find_other_protocol(text):
+            raise OtherProtocol(*other)
+        raise GreetingRefused(f"it refused the greeting: {text[:200]!r}")
     return text
 
 

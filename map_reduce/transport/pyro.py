@@ -57,11 +57,11 @@ from map_reduce.transport.connection_pool import (
 from map_reduce.transport.credentials import Credentials, Token
 from map_reduce.transport.handshake import (
     CONTROL,
-    PROTOCOL,
     BulkPlane,
     GreetingRefused,
     OtherProtocol,
 )
+from map_reduce.transport.protocol_version import PROTOCOL
 from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.transport.resolver import Resolver, is_own_address
 
@@ -220,10 +220,13 @@ class PyroTransport:
             raise silence from error
         except ConnectionRefusedError as error:
             raise NotListening(f"{peer}: no program listens there (connection refused)") from error
+        except OtherProtocol as error:
+            refusal = Unreachable(f"{peer}: {error}")
+            refusal.other_protocol = error.protocol
+            raise refusal from error
         except OSError as error:
             ended = Unreachable(f"{peer}: no reply to {name}: {error}")
             ended.connected = isinstance(error, ConnectionLost)
-            ended.is_incompatible = isinstance(error, OtherProtocol)
             raise ended from error
         except ProtocolError as error:
             raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error

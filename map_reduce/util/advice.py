@@ -59,10 +59,11 @@ _UPGRADE: dict[Origin, str] = {
     "engine": "install this version on every worker of the engine",
 }
 
+UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
+"""How to give this process the version of nodes that are newer."""
+
 _UPGRADE_AT_ONCE: dict[Origin, str] = {
     **_UPGRADE,
-    # `map-reduce stop` is a client too, so such nodes would refuse it.
-    "local": "end `map-reduce cluster` with Ctrl-C or SIGTERM, and start it in this environment",
     "up": "run `map-reduce down`, and then `map-reduce up`",
     "manual": "stop all nodes, install this version on them or in their image, and start them",
 }

@@ -29,7 +29,7 @@ def test_the_command_prints_the_version_and_the_digest(capsys: pytest.CaptureFix
 
 
 def test_what_up_installs_has_the_digest_of_the_clone(tmp_path: Path) -> None:
-    with zipfile.ZipFile(release._pack_library(tmp_path)) as wheel:
+    with zipfile.ZipFile(release._write_wheel(tmp_path / "a.whl", release._list_library())) as wheel:
         wheel.extractall(tmp_path)
     assert digest_in(tmp_path / "map_reduce") == digest_code()
 
@@ -52,8 +52,11 @@ def test_the_digest_follows_the_source_and_nothing_else(tmp_path: Path) -> None:
 def check(*builds: tuple[str, str]) -> doctor.CheckResult:
     members = [Member(Address("host", port), 1) for port in range(1, len(builds) + 1)]
     [result] = doctor._check_builds(
-        NodeStatus(member, 1, 1, 0, 0, 0, (), None, (), "3", version, code_digest=digest)
-        for member, (version, digest) in zip(members, builds, strict=True)
+        (
+            NodeStatus(member, 1, 1, 0, 0, 0, (), None, (), "3", version, code_digest=digest)
+            for member, (version, digest) in zip(members, builds, strict=True)
+        ),
+        "up",
     )
     return result
 
@@ -69,3 +72,4 @@ def test_the_doctor_notes_a_client_with_other_code() -> None:
     same, other = map(check, [(VERSION, digest_code()), (VERSION, "aa")])
     assert [(each.status, each.is_note) for each in (same, other)] == [(0, False), (0, True)]
     assert "(code aa), and this machine has" in other.text
+    assert "run `map-reduce up`" in other.text

@@ -40,13 +40,17 @@ def address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[str]
 def test_a_ring_of_another_python_is_skipped_with_a_notice_unless_it_was_named(
     address: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with ServerInterface(slots=1) as server:
+    advice = "run `map-reduce stop`, and then `map-reduce cluster`"
+    with pytest.warns(RuntimeWarning, match=f"3.99, and this is Python {PYTHON}.*{advice}") as seen:
+        server = ServerInterface(slots=1)
+    assert seen[0].filename == __file__
+    with server:
         assert server.startup(["a"], lambda n, a: [(a, 1)], lambda k, v: sum(v)).result() == {
             "a": 1
         }
     output = capsys.readouterr().err
     assert "runs its own node" in output
-    assert f"names a cluster that runs Python 3.99, and this is Python {PYTHON}" in output
+    assert "names a cluster that runs Python 3.99" in output
     with pytest.raises(
         ConfigError, match=r"\(the address given\).* Run this program with Python 3.99"
     ):
@@ -61,5 +65,7 @@ def test_a_ring_of_another_python_can_be_inspected(
 ) -> None:
     assert main(["ring"]) == main(["ping", "--address", address]) == main(["jobs"]) == 0
     assert "a ring of 2" in capsys.readouterr().out
+    assert main(["doctor"]) == 1
+    assert f"to give them Python {PYTHON}, run `map-reduce stop`" in capsys.readouterr().out
     assert main(["cluster", "--nodes", "1", "--detach"]) == 2
     assert "end it with map-reduce stop" in capsys.readouterr().err

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
+import signal
+import subprocess
 import time
 from pathlib import Path
 
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.errors import (
     ClusterError,
+    NoNodeError,
     Refused,
     Unreachable,
 )
 from map_reduce.messages import Done, GetNode, Message, NodeStatus, Ping, Pong, StopNode
 from map_reduce.messages.identifiers import Member
-from map_reduce.server.discovery import remove_cluster_file
+from map_reduce.server.discovery import (
+    find_cluster,
+    find_origin,
+    read_cluster_file,
+    remove_cluster_file,
+)
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_folders import cluster_file_path
 
@@ -35,7 +44,13 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
         ClusterError: after 30 seconds a node is still there, or has restarted; the message names
             it.
     """
-    with open_cluster(address, certs) as session:
+    try:
+        session = open_cluster(address, certs)
+    except NoNodeError as error:
+        if error.other_protocol and (count := _stop_by_signal(address)):
+            return _describe_stopped(count)
+        raise
+    with session:
         nodes = []
         for member in session.members():
             # A silent node has already gone, or cannot be told.
@@ -53,7 +68,52 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
                 )
             time.sleep(STOP_POLL_S)
         remove_cluster_file(cluster_file_path(), session.cluster_id)
-        return f"stopped {len(nodes)} node{'s' if len(nodes) != 1 else ''}"
+        return _describe_stopped(len(nodes))
+
+
+def _describe_stopped(count: int) -> str:
+    return f"stopped {count} node{'s' if count != 1 else ''}"
+
+
+def _stop_by_signal(address: str | None) -> int:
+    """Stop nodes that cannot be asked, through the ``map-reduce cluster`` that has started them.
+
+    Return their number; 0 if they were started in another way. Raises ClusterError.
+    """
+    location = find_cluster(address)
+    is_local = location is not None and find_origin(location.addresses) == "local"
+    if not is_local or (known := read_cluster_file(cluster_file_path())) is None:
+        return 0
+    if not _is_cluster_command(known.pid):
+        raise ClusterError(
+            f"the nodes at {', '.join(known.addresses)} run another version, and process "
+            f"{known.pid} is no longer the map-reduce cluster that has started them; stop each "
+            f"with kill PID. If they are not yours, run map-reduce use --forget"
+        )
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(known.pid, signal.SIGTERM)
+    deadline_s = time.monotonic() + STOP_S_MAX
+    while _is_cluster_command(known.pid):
+        if time.monotonic() > deadline_s:
+            raise ClusterError(
+                f"process {known.pid} was told to stop its nodes, but still runs after "
+                f"{STOP_S_MAX:g} s"
+            )
+        time.sleep(STOP_POLL_S)
+    return len(known.addresses)
+
+
+def _is_cluster_command(pid: int) -> bool:
+    """Whether a process runs ``map-reduce cluster``: another one can have got its number."""
+    if os.path.exists("/proc/self/cmdline"):
+        try:
+            command = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ")
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            return False
+    else:
+        listing = ["ps", "-ww", "-o", "args=", "-p", str(pid)]
+        command = subprocess.run(listing, capture_output=True).stdout
+    return re.search(rb"map[-_]reduce\S* cluster\b", command) is not None
 
 
 def send_admin_request(session: Session, member: Member, message: Message, command: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -17,8 +18,12 @@ import pytest
 from releases import FIRST, ROOT, THIRD, check_out
 
 from map_reduce._version import VERSION
+from map_reduce.cli.entry_point import main
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.errors import NoNodeError
 from map_reduce.server.discovery import ClusterFile, write_cluster_file
+from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
+from map_reduce.util.user_folders import cluster_file_path
 
 pytestmark = pytest.mark.long
 
@@ -84,18 +89,75 @@ def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: 
                 assert "version" in printed
 
 
-def test_a_cluster_that_still_runs_an_incompatible_version_is_not_called_silent(
-    tmp_path: Path,
-) -> None:
-    path = Path(os.environ["MAP_REDUCE_CLUSTER_FILE"])
-    with node(check_out(THIRD, tmp_path)) as address:
-        write_cluster_file(ClusterFile("0" * 32, (address,), 0), path)
+@contextmanager
+def local_cluster(code: Path) -> Iterator[subprocess.Popen[str]]:
+    """``map-reduce cluster`` with one node, until the end of the block."""
+    with python(code, "-m", "map_reduce", "cluster", "--nodes", "1", "--slots", "1") as process:
+        assert process.stdout is not None
         try:
-            printed, status = output(ROOT, "-m", "map_reduce", "status")
+            assert any("ring of 1 is up" in line for line in process.stdout)
+            yield process
+        finally:
+            process.terminate()
+
+
+def test_a_local_cluster_of_0_3_0_is_named_with_commands_that_replace_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    told = (
+        f"older version, map-reduce 0.2.0 or 0.3.0, .* this is map-reduce {VERSION}.* "
+        "run `map-reduce stop`, and then `map-reduce cluster`"
+    )
+    with local_cluster(check_out(THIRD, tmp_path)) as process:
+        for command, status in (("status", 1), ("doctor", 1), ("cluster --detach", 2)):
+            assert main(command.split()) == status
+            assert re.search(told, "".join(capsys.readouterr()))
+        with pytest.warns(RuntimeWarning, match=told), ServerInterface(quiet=True) as server:
+            assert server.is_embedded
+        assert main(["stop"]) == 0
+        assert process.wait(60) == 0
+    assert not cluster_file_path().exists()
+
+
+def test_the_advice_for_old_nodes_fits_the_way_in_which_they_were_started(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = cluster_file_path()
+    bystander = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    with (
+        node(check_out(THIRD, tmp_path)) as address,
+        subprocess.Popen(bystander, stdin=subprocess.PIPE) as other,
+    ):
+        try:
+            for known, advice in (
+                (ClusterFile("0", (address,), 0, source="up"), "down`, and then `map-reduce up"),
+                (ClusterFile("0", (address,), 0), "stop all nodes, install"),
+                (ClusterFile("0", ("127.0.0.1:1",), other.pid), "stop all nodes, install"),
+            ):
+                write_cluster_file(known, path)
+                with pytest.raises(NoNodeError, match=advice):
+                    ServerInterface(address)
+                assert main(["stop", "--address", address]) == 1
+                assert advice in capsys.readouterr().err
+            write_cluster_file(ClusterFile("0", (address,), other.pid), path)
+            assert main(["stop"]) == 1
+            assert f"process {other.pid} is no longer" in capsys.readouterr().err
+            assert other.poll() is None
         finally:
             path.unlink()
-    assert status == 1
-    assert "speaks map-reduce/4" in printed
+
+
+def test_a_client_that_is_older_than_the_nodes_is_told_to_upgrade_itself(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "map_reduce", tmp_path / "map_reduce")
+    for name, old, new in (
+        ("_version.py", f'"{VERSION}"', f'"{LATER}"'),
+        ("transport/protocol_version.py", f"NUMBER = {PROTOCOL_NUMBER}", "NUMBER = 99"),
+    ):
+        path = tmp_path / "map_reduce" / name
+        path.write_text(path.read_text().replace(old, new))
+    told = f"newer version, map-reduce {LATER}, .* this is map-reduce {VERSION}.* upgrade this mach"
+    with node(tmp_path) as address, pytest.raises(NoNodeError, match=told):
+        ServerInterface(address)
 
 
 @pytest.mark.slow
