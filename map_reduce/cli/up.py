@@ -18,6 +18,7 @@ from map_reduce.ssh_setup.down import take_down
 from map_reduce.ssh_setup.hosts import SshHost, parse_host, parse_hosts_file
 from map_reduce.ssh_setup.planning import apply_flags
 from map_reduce.ssh_setup.state import lock_deployment
+from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 
@@ -28,7 +29,7 @@ def run_up(options: argparse.Namespace) -> int:
     given = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
     flags = options.python, options.init
     named = [host.with_flags(*flags).with_flags(host.python, host.init) for host in given]
-    changes = {"python_version": PYTHON, **_read_common_flags(options)}
+    changes = {"protocol": PROTOCOL_NUMBER, "python_version": PYTHON, **_read_common_flags(options)}
     for name in ("port", "folder", "packages"):
         if (value := getattr(options, name)) is not None:
             changes[name] = value

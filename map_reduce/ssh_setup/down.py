@@ -13,7 +13,9 @@ from map_reduce.errors import ConfigError
 from map_reduce.server.discovery import read_cluster_file, remove_cluster_file
 from map_reduce.ssh_setup.fleet import Fleet, find_listening
 from map_reduce.ssh_setup.membership import accept_nodes, await_health, use_cluster
+from map_reduce.ssh_setup.planning import describe_other_protocol
 from map_reduce.ssh_setup.state import STATE_NAME, Deployment, deployment_folder, save_deployment
+from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.util.user_folders import cluster_file_path
 
 
@@ -28,7 +30,7 @@ def take_down(
     """Remove the named hosts from the cluster, or stop all nodes; return the problems.
 
     Raises:
-        ConfigError: there is no cluster, or it has no such host.
+        ConfigError: there is no cluster or no such host, or nodes of another protocol would stay.
     """
     known = [host.name for host in deployment.hosts]
     if not known:
@@ -36,6 +38,10 @@ def take_down(
     if unknown := [name for name in names if name not in known]:
         raise ConfigError(f"{unknown[0]!r} is not a host of the cluster: {', '.join(known)}")
     hosts = [host for host in deployment.hosts if not names or host.name in names]
+    others = [host for host in deployment.hosts if host not in hosts]
+    if deployment.protocol != PROTOCOL_NUMBER and find_listening(others, deployment.port):
+        # They could not be asked whether they have taken over the data.
+        raise ConfigError(describe_other_protocol(deployment.protocol))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
 
         def stop(name: str) -> None:

@@ -15,6 +15,8 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.ssh_setup.agent import WORKER_VARIABLES
 from map_reduce.ssh_setup.state import Deployment
+from map_reduce.transport.protocol_version import PROTOCOL_NUMBER, describe_mismatch
+from map_reduce.util import advice
 from map_reduce.util.environment import looks_secret
 
 OWN_VARIABLES = (
@@ -144,6 +146,8 @@ def apply_flags(
     changed = msgspec.structs.replace(deployment, **changes, environment=environment)
     if not 1024 <= changed.port < 65535:
         raise ConfigError(f"--port is {changed.port}; it must be between 1024 and 65534")
+    if deployment.is_up and changed.protocol != deployment.protocol:
+        raise ConfigError(describe_other_protocol(deployment.protocol))
     before, after = _fixed_while_up(deployment), _fixed_while_up(changed)
     for title in before:
         if deployment.is_up and before[title] != after[title]:
@@ -180,6 +184,15 @@ def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
         return dict(environment)
     names = [*environment.get(WORKER_VARIABLES, "").split(), *secret]
     return {**environment, WORKER_VARIABLES: " ".join(names)}
+
+
+def describe_other_protocol(protocol: int) -> str:
+    """Return why the running nodes cannot be changed one after another, and what to do."""
+    text = f"the nodes run {describe_mismatch(protocol)}. No host has been changed"
+    if protocol > PROTOCOL_NUMBER:
+        return f"{text}. To upgrade this machine, {advice.UPGRADE_CLIENT}"
+    upgrade = advice.upgrade_nodes("up", at_once=True)
+    return f"{text}. To upgrade the nodes, {upgrade}; their data stays"
 
 
 def _fixed_while_up(deployment: Deployment) -> dict[str, object]:

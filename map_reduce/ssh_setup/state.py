@@ -30,6 +30,7 @@ class Deployment(msgspec.Struct, frozen=True):
 
     Attributes:
         is_up: whether nodes may be running.
+        protocol: the number of the nodes' protocol. The files of 0.3.0 have none, and it speaks 4.
         python_version: the minor version of Python on the nodes.
         python: only in files of older versions: tried first on hosts that name no program.
         folder: where the hosts keep programs, certificates and data.
@@ -41,6 +42,7 @@ class Deployment(msgspec.Struct, frozen=True):
     cluster_id: str = msgspec.field(default_factory=lambda: f"up-{secrets.token_hex(4)}")
     hosts: tuple[SshHost, ...] = ()
     is_up: bool = False
+    protocol: int = 4
     python_version: str = PYTHON
     python: str = ""
     port: int = 9000
