@@ -4,17 +4,14 @@ import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
-import time
 import zipfile
 from pathlib import Path
 
 import pytest
-from ssh_hosts import FOLDER, JUMP_HOST, machines
 
 import map_reduce
 from lib.namespaces import run_tool
+from lib.ssh_hosts import FOLDER, JUMP_HOST, User, machines
 from map_reduce.util import native
 
 pytestmark = [
@@ -53,37 +50,10 @@ if "node" in sys.orig_argv and os.path.exists(os.path.expanduser("~/refuse")):
 """
 
 
-class Client:
-    """A user at a machine of the network."""
-
+class Client(User):
     def __init__(self, namespace, folder):
-        self.namespace, self.folder = namespace, folder
-        self.environment = {
-            "PATH": os.environ["PATH"],
-            "HOME": str(folder),
-            "PYTHONPATH": str(Path(map_reduce.__file__).parents[1]),
-            "PIP_NO_INDEX": "1",
-        }
+        super().__init__(namespace, folder)
         (folder / "job.py").write_text(JOB)
-
-    def start(self, *arguments):
-        return subprocess.Popen(
-            self.namespace.command(sys.executable, *map(str, arguments)),
-            cwd=self.folder,
-            env=self.environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
-
-    def run(self, *arguments, status=0):
-        started_s = time.monotonic()
-        process = self.start("-m", "map_reduce", *arguments)
-        output = process.communicate()[0]
-        print(f"$ map-reduce {' '.join(arguments)}\n{output}[{time.monotonic() - started_s:.1f} s]")
-        assert process.returncode == status
-        return output
 
     def interrupt(self, words, *arguments):
         """Press Ctrl-C when the command has shown these words."""
@@ -122,7 +92,8 @@ def node_pids(*hosts):
 
 def test_the_life_of_a_cluster(tmp_path):
     unfit = ["off", "stranger", "bare", "full", "walled"]
-    with machines([*"abcd", JUMP_HOST, *unfit]) as (namespace, hosts):
+    jumps = {"a": JUMP_HOST, "off": JUMP_HOST}
+    with machines([*"abcd", JUMP_HOST, *unfit], jumps) as (namespace, hosts):
         client = Client(namespace, tmp_path)
         a, b, c, d = map(hosts.get, "abcd")
         full = hosts["full"]

@@ -1,0 +1,339 @@
+"""A laptop that reaches only port 22 of a jump host uses a cluster. Run by scripts/suites/ssh.
+
+    laptop ──ssh──▶ gate ──ssh──▶ a, b, c      the cluster
+                         ──ssh──▶ strict       forbids forwarding ──▶ inner
+
+The tests know nothing of the tunnel but what a user can see: output, processes and sockets.
+"""
+
+import contextlib
+import json
+import os
+import re
+import secrets
+import shlex
+import shutil
+import signal
+import sys
+from ast import literal_eval
+from collections import Counter
+from pathlib import Path
+from textwrap import dedent
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+from waiting import eventually
+
+import map_reduce
+from lib.namespaces import SUBNET, run_tool
+from lib.ssh_hosts import (
+    FOLDER,
+    JUMP_HOST,
+    SSH_CONFIG,
+    User,
+    firewall,
+    kill_processes,
+    list_processes,
+    machines,
+)
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(
+        "MAP_REDUCE_TEST_APART" not in os.environ, reason="needs scripts/suites/ssh"
+    ),
+    pytest.mark.real_time("up and scripts wait a limited time for real nodes"),
+]
+
+ROOT = Path(__file__).parents[2]
+NODES = ("a", "b", "c")
+JUMPS = {**dict.fromkeys((*NODES, "strict"), JUMP_HOST), "inner": "strict"}
+LAPTOP_ADDRESSES = (f"{SUBNET}.1", f"{SUBNET}.200")
+KEY = f"sk-{secrets.token_hex(16)}"
+WAIT_S = 120
+
+NUMBERS = 30
+WAITING_JOB = f"""
+import os, sys, threading
+from pathlib import Path
+from map_reduce import ServerInterface
+
+def square(_, number):
+    (signals / f"started-{{number}}-{{os.getuid()}}").touch()
+    while not (signals / "go").exists():
+        threading.Event().wait(0.05)
+    (signals / f"mapped-{{number}}-{{os.getuid()}}").touch()
+    yield number, number * number
+
+signals = Path(sys.argv[1])
+with ServerInterface() as server:
+    job = server.startup(list(range({NUMBERS})), square, lambda key, squares: sum(squares))
+    print("submitted", flush=True)
+    print(sorted(job.result().items()))
+"""
+
+PARQUET_JOB = """
+from map_reduce import Parquet, ServerInterface, reducers
+
+sales = ServerInterface().read(Parquet("sales.parquet"))
+sales.aggregate("shop", total=("amount", reducers.sum)).sort("shop").save("totals.parquet")
+"""
+
+KEY_JOB = """
+import os
+from map_reduce import ServerInterface
+
+def read_key(_, number):
+    yield os.environ.get("SERVICE_API_KEY"), 1
+
+print(ServerInterface().startup(list(range(30)), read_key, lambda key, ones: sum(ones)).result())
+"""
+
+BROWSER = """
+import gzip, json, sys
+from urllib.request import Request, urlopen
+
+def ask(path, **details):
+    with urlopen(Request(page + path, **details), timeout=60) as response:
+        return gzip.decompress(response.read()).decode()
+
+page, key = sys.argv[1].split("#")
+session = json.loads(ask("enter", data=key.encode()))
+print(ask("answers/ring", headers={"X-Map-Reduce-Session": session}))
+"""
+
+
+class Laptop(User):
+    def __init__(self, namespace, folder, hosts):
+        super().__init__(namespace, folder)
+        self.hosts, self.nodes = hosts, [hosts[name] for name in NODES]
+        self.has_cluster = False
+        shutil.copytree(ROOT / "examples", folder / "examples")
+
+    def set_up_cluster(self):
+        """Only up sees the key, so that scripts cannot bring it with them."""
+        for host in self.nodes:
+            if not host.server:
+                host.boot()
+        self.environment["SERVICE_API_KEY"] = KEY
+        flags = [f"--ssh-config={SSH_CONFIG}", "--env=MR_SLOTS=1", "--env", "SERVICE_API_KEY"]
+        output = self.run("up", *NODES, *flags)
+        del self.environment["SERVICE_API_KEY"]
+        assert "3 nodes are up" in output
+        assert KEY not in output
+        self.has_cluster = True
+
+    def write(self, name, text):
+        (self.folder / name).write_text(text)
+        return name
+
+    def run_on(self, host, command):
+        ssh = ("ssh", "-F", str(SSH_CONFIG), host.name, command)
+        return run_tool(*self.namespace.command(*ssh)).removeprefix("Welcome")
+
+    def change_network(self, *words):
+        run_tool("ip", "-n", self.namespace.name, *words, "dev", "uplink")
+
+    def list_own_jobs(self):
+        """The jobs that ran inside scripts, and so not on the cluster."""
+        return json.loads(self.run("jobs", "--scripts", "--json"))
+
+    def await_no_process(self):
+        with contextlib.suppress(AssertionError):  # the next line names them
+            eventually(lambda: not list_processes(self.namespace), 30)
+        assert not list_processes(self.namespace)
+
+
+class WaitingRun:
+    """A script whose job has begun, and whose tasks wait for :meth:`release`."""
+
+    def __init__(self, laptop):
+        self.signals = FOLDER / f"signals-{secrets.token_hex(4)}"
+        self.signals.mkdir()
+        self.signals.chmod(0o777)
+        self.script = laptop.start(laptop.write("waiting.py", WAITING_JOB), self.signals)
+        assert "submitted\n" in self.script.stdout
+        eventually(lambda: self.find("started"), WAIT_S)
+
+    def find(self, mark):
+        return {path.name.split("-")[1] for path in self.signals.glob(f"{mark}-*")}
+
+    def release(self):
+        (self.signals / "go").touch()
+
+    def check_answer(self):
+        self.release()
+        output = self.script.stdout.read()
+        assert self.script.wait() == 0, output
+        assert str([(number, number * number) for number in range(NUMBERS)]) in output
+
+
+def list_sockets(namespace, *selection):
+    return run_tool(*namespace.command("ss", "-Htn", *selection)).splitlines()
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with (
+        machines([JUMP_HOST, *JUMPS], JUMPS) as (namespace, hosts),
+        firewall(hosts, *LAPTOP_ADDRESSES),
+    ):
+        for name, host in hosts.items():
+            host.boot(forwarding=name != "strict")
+        yield Laptop(namespace, tmp_path_factory.mktemp("laptop"), hosts)
+
+
+@pytest.fixture
+def laptop(site):
+    """The laptop with a whole cluster. No test may leave an ssh, or any other process, on it."""
+    try:
+        if not site.has_cluster:
+            site.set_up_cluster()
+        yield site
+        site.await_no_process()
+    finally:
+        kill_processes(site.namespace)
+
+
+@pytest.fixture
+def run(laptop):
+    run = WaitingRun(laptop)
+    with run.script:
+        yield run
+        run.release()
+        run.script.kill()
+
+
+def test_the_hosts_share_nothing_with_the_laptop_and_are_closed_to_it(site):
+    for host in site.nodes:
+        paths = [site.folder, Path(map_reduce.__file__), Path(pyarrow.__file__), sys.executable]
+        homes = [f"{other.home}/." for other in site.nodes if other is not host]
+        look = 'for path do [ ! -e "$path" ] || echo "$path"; done'
+        words = ["sh", "-c", look, "sh", *map(str, paths), *homes, "/etc/passwd"]
+        assert site.run_on(host, shlex.join(words)) == "/etc/passwd\n"
+    connect = "import socket, sys; socket.create_connection((sys.argv[1], 22), 0.5)"
+    for host in site.nodes:
+        assert "timed out" in site.run_python("-c", connect, host.address, status=1)
+
+
+def test_the_programs_of_the_readme_run_unchanged(laptop):
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    pipeline, words = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
+    output = laptop.run_python(laptop.write("pipeline.py", pipeline))
+    assert re.search("#> (.*)", pipeline)[1] in output.splitlines()
+    output = laptop.run_python(laptop.write("words.py", words))
+    counts = re.search("Word counts: (.*)", output)[1]
+    assert literal_eval(counts) == literal_eval(re.search("The result is `(.*?)`", readme)[1])
+
+    command = shlex.split(re.search(r"^    map-reduce (run .*)", readme, re.MULTILINE)[1])
+    laptop.write("jobs.py", dedent(re.search(r"^    # jobs.py\n(    .*\n)+", readme, re.M)[0]))
+    lines = (ROOT / "examples/sample.log").read_text(errors="replace").splitlines()
+    pages = Counter(fields[6] for fields in map(str.split, lines) if len(fields) > 6)
+    for function in ("fields(7)", "jobs.py:page"):
+        command[command.index("--map") + 1] = function
+        top = re.findall(r"^(/\S*)\s+(\d+)$", laptop.run(*command), re.MULTILINE)
+        assert [int(count) for _, count in top] == [count for _, count in pages.most_common(10)]
+        assert all(pages[page] == int(count) for page, count in top)
+    assert not laptop.list_own_jobs()
+
+
+def test_a_job_reads_and_writes_parquet(laptop):
+    sales = {"shop": [number % 3 for number in range(3000)], "amount": [*range(3000)]}
+    pyarrow.parquet.write_table(pyarrow.table(sales), laptop.folder / "sales.parquet")
+    shutil.rmtree(laptop.folder / "totals.parquet", ignore_errors=True)
+    laptop.run_python(laptop.write("totals.py", PARQUET_JOB))
+    assert pyarrow.parquet.read_table(laptop.folder / "totals.parquet").to_pylist() == [
+        {"shop": shop, "total": sum(range(shop, 3000, 3))} for shop in range(3)
+    ]
+    assert not laptop.list_own_jobs()
+
+
+def test_a_key_reaches_the_functions_and_nobody_else(laptop):
+    for host in laptop.nodes:
+        assert not [line for line in list_processes(host.namespace).values() if KEY in line]
+    folders = [str(laptop.folder), *(str(host.home) for host in laptop.nodes)]
+    for path in map(Path, run_tool("grep", "-rlF", KEY, *folders).splitlines()):
+        assert path.suffix != ".log"
+        assert not path.stat().st_mode & 0o077, path
+    assert str({KEY: 30}) in laptop.run_python(laptop.write("key.py", KEY_JOB))
+
+
+def test_commands_see_all_nodes(laptop):
+    status = json.loads(laptop.run("status", "--json"))
+    addresses = {f"{host.address}:9000" for host in laptop.nodes}
+    assert {node["address"] for node in status["nodes"]} == addresses
+    assert not status["silent"]
+    assert "3 nodes" in laptop.run("doctor")
+    laptop.run("ring", "--wait=60")
+
+
+def test_the_dashboard_shows_all_nodes(laptop):
+    with laptop.start("-m", "map_reduce", "dashboard", "--no-browser") as dashboard:
+        try:
+            link = next(line.strip() for line in dashboard.stdout if "http://" in line)
+            ring = json.loads(laptop.run_python(laptop.write("browser.py", BROWSER), link))
+        finally:
+            os.killpg(dashboard.pid, signal.SIGINT)
+    assert len(ring["nodes"]) == 3
+    assert not ring["health"]["problems"]
+
+
+def test_no_port_listens_on_the_laptop(laptop, run):
+    assert not list_sockets(laptop.namespace, "--listening")
+    peers = {line.split()[-1] for line in list_sockets(laptop.namespace, "state", "established")}
+    assert peers == {f"{laptop.hosts[JUMP_HOST].address}:22"}
+    run.check_answer()
+
+
+def test_a_killed_script_leaves_no_ssh(laptop, run):
+    assert any("ssh" in line for line in list_processes(laptop.namespace).values())
+    run.script.kill()
+    laptop.await_no_process()
+
+
+def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, run):
+    old, new = (f"{address}/24" for address in LAPTOP_ADDRESSES)
+    laptop.change_network("link", "set", "down")
+    laptop.change_network("address", "delete", old)
+    try:
+        run.release()
+        eventually(lambda: len(run.find("mapped")) == NUMBERS, WAIT_S)
+        assert run.script.poll() is None
+        laptop.change_network("address", "add", new)
+        laptop.change_network("link", "set", "up")
+        run.check_answer()
+    finally:
+        laptop.change_network("-4", "address", "flush")
+        laptop.change_network("address", "add", old)
+        laptop.change_network("link", "set", "up")
+
+
+def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
+    def find_tunnel():
+        """The hosts to which the laptop's ssh jumps, by its flag -W."""
+        commands = list_processes(laptop.namespace).values()
+        return [host for host in laptop.nodes if any(f"{host.address}]:22" in c for c in commands)]
+
+    laptop.has_cluster = False
+    eventually(find_tunnel)[0].kill()
+    run.check_answer()
+    assert str({KEY: 30}) in laptop.run_python(laptop.write("key.py", KEY_JOB))
+    assert not laptop.list_own_jobs()
+
+
+@pytest.mark.parametrize("host", ["strict", "inner"])
+def test_up_says_that_a_server_forbids_forwarding(site, tmp_path, host):
+    output = User(site.namespace, tmp_path).run("up", host, f"--ssh-config={SSH_CONFIG}", status=1)
+    assert "AllowTcpForwarding" in output
+    assert not site.hosts[host].programs()
+    site.await_no_process()
+
+
+def test_down_stops_all_nodes(laptop):
+    laptop.has_cluster = False
+    laptop.run("down", "--delete-data")
+    for host in laptop.nodes:
+        assert not host.programs()
+        assert not [path for path in host.home.rglob("*") if path.is_file()]
