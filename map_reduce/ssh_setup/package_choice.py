@@ -40,7 +40,7 @@ NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "m
 
 PIPS_MAX = 4
 
-Need = tuple[str, Requirement]
+PackageNeed = tuple[str, Requirement]
 """The name of a package, and one of its requirements."""
 
 
@@ -127,7 +127,7 @@ class PackageChoice:
             f"the nodes get {count} of the {len(self._installed)} packages of this machine"
         )
 
-    def _find_conflicts(self, needs: Iterable[Need]) -> Iterator[str]:
+    def _find_conflicts(self, needs: Iterable[PackageNeed]) -> Iterator[str]:
         """Name the needs that the requirements file breaks with a version of its own."""
         for owner, need in needs:
             if (other := self._fetched.get(name := normalize_name(need.name))) is None:
@@ -142,7 +142,7 @@ class PackageChoice:
                     f"{other.version}; {cure}"
                 )
 
-    def _find_missing(self, needs: Iterable[Need]) -> Iterator[str]:
+    def _find_missing(self, needs: Iterable[PackageNeed]) -> Iterator[str]:
         for owner, need in needs:
             name = normalize_name(need.name)
             if name not in self._installed and name not in self._required:
@@ -197,7 +197,7 @@ def _read_needs(
 
 def _trace_needs(
     extra: str, packages: Mapping[str, Distribution], markers: Mapping[str, str]
-) -> Iterator[Need]:
+) -> Iterator[PackageNeed]:
     """Yield the direct and indirect needs of an extra of this library."""
     packages = {**packages, OWN_NAME: importlib.metadata.distribution(OWN_NAME)}
     parts = [(OWN_NAME, extra)]
@@ -208,7 +208,7 @@ def _trace_needs(
                 parts += sorted({(name, other) for other in ("", *need.extras)} - {*parts})
 
 
-def _name_needed(needs: Iterable[Need]) -> set[str]:
+def _name_needed(needs: Iterable[PackageNeed]) -> set[str]:
     return {normalize_name(need.name) for _, need in needs}
 
 
@@ -218,7 +218,7 @@ def _read_tags(package: Distribution) -> set[str]:
 
 
 def _is_source_folder(package: Distribution) -> bool:
-    """Whether it is found in its project's folder, as after ``setup.py develop``."""
+    """Whether it is found in its project's folder, as an older kind of editable package is."""
     folder = Path(str(package.locate_file("")))
     return not package.read_text("RECORD") and folder.name not in ("site-packages", "dist-packages")
 

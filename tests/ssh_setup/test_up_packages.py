@@ -8,7 +8,8 @@ from importlib.metadata import PathDistribution
 
 import pytest
 
-from map_reduce.ssh_setup import package_choice, release, requirements
+from map_reduce.cli import main
+from map_reduce.ssh_setup import package_choice, release, requirements, state
 from map_reduce.ssh_setup.agent import describe_platform, unpack_wheel
 from map_reduce.ssh_setup.hosts import HostError
 from map_reduce.ssh_setup.planning import HostPlatform
@@ -199,3 +200,15 @@ def test_programs_and_data_of_a_package_work_on_the_host(laptop, tmp_path):
     venv.create(host := tmp_path / "host", symlinks=True)
     unpack_wheel(wheel, host, *host.glob("lib/*/site-packages"))
     assert subprocess.check_output([host / "bin/tool"], text=True) == "hello\n"
+
+
+def test_the_scope_is_remembered_until_a_flag_changes_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(
+        "map_reduce.ssh_setup.up.bring_up", lambda wanted, *_: state.save_deployment(wanted) or []
+    )
+    scopes = []
+    for flags in ([], ["--same-packages"], [], ["--packages=none"], [], ["--packages=extras"]):
+        assert main(["up", *flags]) == 0
+        scopes.append(state.read_deployment().packages)
+    assert scopes == ["extras", "all", "all", "none", "none", "extras"]
