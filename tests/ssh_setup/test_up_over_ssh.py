@@ -106,7 +106,7 @@ def test_the_life_of_a_cluster(tmp_path):
 
         client.require_greeting(1, "hello")
         flags = [f"--ssh-config={FOLDER}/ssh_config", "--requirements=requirements.txt"]
-        client.interrupt("installing", "up", *"abc", *flags, "--env=MR_SLOTS=1")
+        client.interrupt("installing", "up", *"abc", *flags, "--packages=none", "--env=MR_SLOTS=1")
         assert "3 nodes are up" in client.run("up")
         first = client.run_job()
         assert first.startswith(f"435;hello {map_reduce.__version__} ")
@@ -119,6 +119,8 @@ def test_the_life_of_a_cluster(tmp_path):
         pids = node_pids(a, b, c)
         output = client.run("up", *unfit, status=1)
         assert output.count("is up to date") == 3
+        assert "is up to date" in (again := client.run("up"))
+        assert "packing" not in again
         problems = dict(
             line.split(": ", 2)[1:] for line in output.splitlines() if line[:11] == "map-reduce:"
         )
