@@ -273,9 +273,10 @@ def test_the_dashboard_shows_all_nodes(laptop):
     with laptop.start("-m", "map_reduce", "dashboard", "--no-browser") as dashboard:
         try:
             link = next(line.strip() for line in dashboard.stdout if "http://" in line)
-            ring = json.loads(laptop.run_python(laptop.write("browser.py", BROWSER), link))
+            answer = laptop.run_python(laptop.write("browser.py", BROWSER), link)
         finally:
             os.killpg(dashboard.pid, signal.SIGINT)
+    ring = json.loads(answer)["values"]
     assert len(ring["nodes"]) == 3
     assert not ring["health"]["problems"]
 
