@@ -140,6 +140,16 @@ class Laptop(User):
         """The jobs that ran inside scripts, and so not on the cluster."""
         return json.loads(self.run("jobs", "--scripts", "--json"))
 
+    def await_tunnel(self):
+        """Wait until one ssh jumps to a host; return that host by the id of the process."""
+
+        def find_jumps():
+            commands = list_processes(self.namespace).items()
+            jumps = {p: h for p, c in commands for h in self.nodes if f"{h.address}]:22" in c}
+            return jumps if len(jumps) == 1 else None
+
+        return eventually(find_jumps, WAIT_S)
+
     def await_no_process(self):
         with contextlib.suppress(AssertionError):  # the next line names them
             eventually(lambda: not list_processes(self.namespace), 30)
@@ -289,18 +299,20 @@ def test_no_port_listens_on_the_laptop(laptop, run):
 
 
 def test_a_killed_script_leaves_no_ssh(laptop, run):
-    assert any("ssh" in line for line in list_processes(laptop.namespace).values())
+    laptop.await_tunnel()
     run.script.kill()
     laptop.await_no_process()
 
 
 def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, run):
     old, new = (f"{address}/24" for address in LAPTOP_ADDRESSES)
+    (ssh,) = laptop.await_tunnel()
     laptop.change_network("link", "set", "down")
     laptop.change_network("address", "delete", old)
     try:
         run.release()
         eventually(lambda: len(run.find("mapped")) == NUMBERS, WAIT_S)
+        eventually(lambda: ssh not in list_processes(laptop.namespace), WAIT_S)
         assert run.script.poll() is None
         laptop.change_network("address", "add", new)
         laptop.change_network("link", "set", "up")
@@ -312,13 +324,9 @@ def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, r
 
 
 def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
-    def find_tunnel():
-        """The hosts to which the laptop's ssh jumps, by its flag -W."""
-        commands = list_processes(laptop.namespace).values()
-        return [host for host in laptop.nodes if any(f"{host.address}]:22" in c for c in commands)]
-
     laptop.has_cluster = False
-    eventually(find_tunnel)[0].kill()
+    (host,) = laptop.await_tunnel().values()
+    host.kill()
     run.check_answer()
     assert str({KEY: 30}) in laptop.run_python(laptop.write("key.py", KEY_JOB))
     assert not laptop.list_own_jobs()
@@ -327,7 +335,7 @@ def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
 @pytest.mark.parametrize("host", ["strict", "inner"])
 def test_up_says_that_a_server_forbids_forwarding(site, tmp_path, host):
     output = User(site.namespace, tmp_path).run("up", host, f"--ssh-config={SSH_CONFIG}", status=1)
-    assert "AllowTcpForwarding" in output
+    assert "forbids forwarding" in output
     assert not site.hosts[host].programs()
     site.await_no_process()
 
