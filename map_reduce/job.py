@@ -142,7 +142,8 @@ class Options(msgspec.Struct, frozen=True):
         gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
             on nodes that have them.
         on_package_mismatch: what happens if a node lacks a package that the job uses, or has
-            another version: "warn", the default; "fail", before anything runs; or "ignore".
+            another version: "warn", the default; "fail", before anything runs; or "ignore". A job
+            that certainly needs a package which no node has is refused (``docs/functions.md``).
         seed: a whole number. Each item and key then gets random numbers of its own, which are the
             same in every run and on any cluster (``docs/functions.md``).
         calls_max: the most calls of ``map`` in the job, with retries (``docs/calls.md``).

@@ -26,7 +26,6 @@ from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.findings import EXIT_STATUSES
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.packages import (
-    CURE,
     EnvironmentDifferences,
     compare_environments,
     list_nodes,
@@ -232,11 +231,11 @@ def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:
     """A missing package is only a note: few jobs use all packages, and tasks avoid such nodes."""
     if found.versions:
         text = "\n           ".join(["packages have different versions:", *found.versions])
-        yield CheckResult(text, 1, CURE)
+        yield CheckResult(text, 1, found.cure)
     if found.missing:
         heading = "some packages are not everywhere, and tasks avoid nodes that lack one of theirs:"
         text = "\n           ".join([heading, *found.missing])
-        yield CheckResult(f"{text}\n         if jobs need them, {CURE}", is_note=True)
+        yield CheckResult(f"{text}\n         if jobs need them, {found.cure}", is_note=True)
     if found.silent:
         text = f"no list of packages came from {list_nodes(found.silent)}"
         yield CheckResult(text, is_note=True)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import os
 
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.serve import serve
+from map_reduce.util import advice
 
 
 def run_node(options: argparse.Namespace) -> int:
@@ -17,6 +19,8 @@ def run_node(options: argparse.Namespace) -> int:
         *("history_jobs_max", "history_days_max", "metrics_address"),
     )
     overrides = {name: value for name in names if (value := getattr(options, name)) is not None}
+    if advice.own_origin() == "embedded":  # neither `up` nor `cluster` has started this node
+        os.environ[advice.ORIGIN_VARIABLE] = "manual"
     serve(
         ClusterConfig.from_environment(),
         dataclasses.replace(NodeConfig.from_environment(), **overrides),

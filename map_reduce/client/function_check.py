@@ -82,6 +82,10 @@ class FunctionCheck:
         self._functions = functions
         self._numbers = itertools.count()
 
+    def avoid(self, nodes: frozenset[Member]) -> None:
+        """Replace the nodes on which no check runs."""
+        self._avoided = nodes
+
     def find_key_ranges(self, sample: tuple[Split, ...], ranges: int) -> Sampled:
         """Have a node map the sample, and return the bounds between ranges of its keys.
 

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from weakref import WeakKeyDictionary
 
 from map_reduce.client.cluster.packages import (
-    CURE,
     ask_for_packages,
     describe_versions,
     list_nodes,
+    read_origin,
 )
+from map_reduce.client.needed_modules import NeededModule
 from map_reduce.errors import ConfigError
 from map_reduce.fingerprints.packages import find_paths, find_versions
 from map_reduce.messages import FileStamp, GetPackages, NodePackages
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
+from map_reduce.util import advice
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
@@ -26,6 +28,9 @@ AGREEMENT_VALID_S = 10.0
 
 _agreed: WeakKeyDictionary[Session, tuple[object, float]] = WeakKeyDictionary()
 """The nodes and modules that each session has last found to agree, and until when that holds."""
+
+_found: WeakKeyDictionary[Session, dict[tuple[object, str], float]] = WeakKeyDictionary()
+"""Until when each session takes it that all of these nodes have this module."""
 
 _said: set[tuple[str, str]] = set()
 """The warnings of this process, each with the id of its cluster."""
@@ -57,25 +62,67 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
     differences = [*describe_versions(_merge(own), versions, "your script")]
     for module, without in lacking.items():
         differences.append(f"{module} is missing on {list_nodes(without)}")
+    cure = advice.match_packages(read_origin(answers))
     if differences and is_strict:
         raise ConfigError(
             f"the job was not started, because its packages differ: {'; '.join(differences)}. "
-            f"To cure this, {CURE}"
+            f"To cure this, {cure}"
         )
     borrowed = _describe_borrowed(nodes)
     if policy != "ignore":
         effect = "Tasks avoid the nodes that lack a package. " if avoided else ""
-        _warn_once(session, "the job's packages differ", differences, f"{effect}To cure this")
-        advice = "Nodes on other machines cannot do that. For them"
         _warn_once(
-            session, "nodes borrow packages from your script's environment", borrowed, advice
+            session, "the job's packages differ", differences, f"{effect}To cure this, {cure}"
         )
+        limit = "Nodes on other machines cannot do that, and need them installed"
+        _warn_once(session, "nodes borrow packages from your script's environment", borrowed, limit)
 
     if not differences and not borrowed and len(answers) == len(members):
         _agreed[session] = subject, time.monotonic() + AGREEMENT_VALID_S
     if is_strict and nodes:  # the versions of a silent node are unknown
         return frozenset(members).difference(answers)
     return avoided
+
+
+def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozenset[Member]:
+    """Return the nodes that lack one of these modules, unless all nodes do.
+
+    Raises:
+        ConfigError: no node has one of them. A node that is silent could have it.
+    """
+    members, found, now_s = session.last_members, _found.setdefault(session, {}), time.monotonic()
+    asked = {need.module: need for need in needs if found.get((members, need.module), 0) <= now_s}
+    if not asked:
+        return frozenset()
+    request = GetPackages(needed=tuple(asked), script_path=tuple(import_path()))
+    answers = ask_for_packages(session, members, request)
+    nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
+    lacking = {name: {at for at in nodes if name in nodes[at].absent} for name in asked}
+    if nodes and len(answers) == len(members):
+        if absent := [asked[name] for name in asked if len(lacking[name]) == len(nodes)]:
+            raise _refuse(absent, read_origin(answers))
+        until_s = now_s + AGREEMENT_VALID_S
+        _found[session] = {key: end_s for key, end_s in found.items() if end_s > now_s} | {
+            (members, name): until_s for name in asked if not lacking[name]
+        }
+    return _choose_avoided(lacking, nodes)
+
+
+def _refuse(absent: list[NeededModule], origin: advice.Origin) -> ConfigError:
+    packages = dict.fromkeys(need.package for need in absent)
+    if "" in packages:
+        here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
+        cure = here + advice.match_packages(origin)
+    else:
+        cure = advice.install(*packages, origin=origin)
+    reasons = ", and ".join(f"{need.module}, which it needs {need.purpose}" for need in absent)
+    return ConfigError(
+        f"the job was not started, because no node has {reasons}. To cure this, {cure}"
+    )
+
+
+def _has_module(name: str) -> bool:
+    return bool(find_paths(name.partition(".")[0]))
 
 
 def _stamp_if_on_path(module: str) -> FileStamp | None:
@@ -132,7 +179,7 @@ def _describe_borrowed(nodes: Mapping[Member, NodePackages]) -> list[str]:
     ]
 
 
-def _warn_once(session: Session, heading: str, findings: list[str], advice: str) -> None:
+def _warn_once(session: Session, heading: str, findings: list[str], ending: str) -> None:
     if new := [finding for finding in findings if (session.cluster_id, finding) not in _said]:
-        warn(f"{heading}: {'; '.join(new)}. {advice}, {CURE}")
+        warn(f"{heading}: {'; '.join(new)}. {ending}")
         _said.update((session.cluster_id, finding) for finding in new)

@@ -93,6 +93,8 @@ from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs.sampling.costs import SampleInput
+    from map_reduce.client.needed_modules import NeededModule
+    from map_reduce.execution.pipeline.plan import PipelinePlan
 
 log = logging.getLogger(__name__)
 
@@ -121,6 +123,7 @@ class PipelineStages(NamedTuple):
     """The stages of a pipeline, and whether its steps need the numbers of lines.
 
     Attributes:
+        work: what the stages were made from.
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
@@ -129,6 +132,7 @@ class PipelineStages(NamedTuple):
 
     stages: tuple[Stage, ...]
     numbered: bool
+    work: Job | PipelinePlan
     plan_cache: Callable[[SplitInput, str, PutBlock, PutBlock], CachePlan] | None = None
     is_hidden: bool = False
     source_names: tuple[str, ...] = ()
@@ -155,7 +159,8 @@ def submit(
 
     Raises:
         UserCodeError, InputError: the functions or the data cannot be used; nothing has run.
-        ConfigError: the packages of the nodes differ, and the job's options forbid that.
+        ConfigError: no node has a package that the job needs; or the packages of the nodes differ,
+            and the job's options forbid that.
         ClusterError: the cluster does not answer, or did not take the job.
     """
     session.check_usable()
@@ -185,7 +190,7 @@ def submit(
         lambda: _Submission(session, sent, slots, loads or {}, chained, converters)
     )
     with submission.undone_on_failure():
-        avoided = submission.check_packages()
+        avoided = submission.check_packages(job if stages is None else stages.work)
         functions = submission.ship_functions()
         check = FunctionCheck(session, submission.job_id, functions, job.options, avoided)
         if stages is None:
@@ -206,6 +211,7 @@ def submit(
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
         split_input = splitter.split(sources)
+        check.avoid(submission.check_readers(split_input))
 
         if stages is not None:
             plan = StagePlan(
@@ -336,14 +342,38 @@ class _Submission:
         starter = min(nearest, key=lambda node: self._session.peers.is_silent(node.address))
         return Birth(self._session.blocks.digest_of(self.pickled), nonce, members, starter)
 
-    def check_packages(self) -> frozenset[Member]:
+    def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
         """Compare the job's packages with those of the nodes, and return the nodes to avoid."""
-        if self._packages and not self._session.is_embedded:
+        if self._session.is_embedded:
+            return self._avoided
+        from map_reduce.client.needed_modules import list_for_work
+
+        policy = self._job.options.on_package_mismatch
+        self._require([*list_for_work(work, () if policy == "ignore" else self._packages)])
+        if self._packages:
             from map_reduce.client import package_check
 
-            policy = self._job.options.on_package_mismatch
-            self._avoided = package_check.check_packages(self._session, self._packages, policy)
+            self._avoid(package_check.check_packages(self._session, self._packages, policy))
         return self._avoided
+
+    def check_readers(self, split_input: SplitInput) -> frozenset[Member]:
+        """Do the same for the packages that the input needs."""
+        if not self._session.is_embedded:
+            from map_reduce.client.needed_modules import list_for_input
+
+            self._require([*list_for_input(split_input.splits)])
+        return self._avoided
+
+    def _require(self, needs: Sequence[NeededModule]) -> None:
+        if needs:
+            from map_reduce.client import package_check
+
+            self._avoid(package_check.require_modules(self._session, needs))
+
+    def _avoid(self, nodes: frozenset[Member]) -> None:
+        """Avoid these nodes too, unless none would be left."""
+        if not (self._avoided | nodes).issuperset(self._session.last_members):
+            self._avoided |= nodes
 
     def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
         """Return the splits of a sample, small enough for one message: large ones become blocks."""

@@ -52,6 +52,7 @@ from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput, LocalS
 from map_reduce.pickling.working_folder import current_folder
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
+from map_reduce.util.advice import ORIGIN_VARIABLE
 from map_reduce.workers.interface import Assignment, OutputData
 
 IDLE_S = 60.0
@@ -224,7 +225,11 @@ class AttemptHost:
                 config = dataclasses.replace(config, slots=slots)
             cluster = ClusterConfig(hash_seed=hosted.hash_seed)
             starting = start_workers_early(
-                platform.node() or "a worker", cluster, config, alone=True
+                platform.node() or "a worker",
+                cluster,
+                config,
+                alone=True,
+                own_variables=((ORIGIN_VARIABLE, "engine"),),
             )
             self._workers[key] = open_pool(starting, config, sees_jobs_end=False)
         return self._workers[key]

@@ -44,6 +44,8 @@ class GetPackages(ClientRequest, frozen=True):
     modules: tuple[str, ...] = ()
     files: tuple[tuple[str, FileStamp], ...] = ()  # modules of the script, with one of their files
     lists_all: bool = False
+    needed: tuple[str, ...] = ()  # full names of modules, for ``absent``
+    script_path: tuple[str, ...] = ()  # workers search it after their own import path
 
 
 class NodePackages(Response, frozen=True):
@@ -51,6 +53,8 @@ class NodePackages(Response, frozen=True):
     modules: dict[str, dict[str, str]]  # those installed, with the versions of their projects
     borrowed: tuple[str, ...]  # not installed, but the node sees the script's files
     distributions: dict[str, str]  # with ``lists_all``: the version of every project
+    absent: tuple[str, ...] = ()  # those of ``needed`` that its workers cannot find
+    origin: str = ""  # how its cluster was made (``util/advice.py``)
 
 
 class CheckFunctions(ClientRequest, frozen=True):

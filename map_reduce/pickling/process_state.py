@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.working_folder import as_relative_path, current_folder
+from map_reduce.util import advice
 
 _DELETED = "a folder that was deleted"
 
@@ -121,9 +122,9 @@ class ProcessState:
         if isinstance(error, KeyError) and not self.is_private and _is_from_environ(error):
             return (
                 f"the workers of this node have no environment variable {error.args[0]}. They get "
-                "the node's environment, without variables whose names look secret: set the "
-                "variable for the node, and add its name to MR_WORKER_VARIABLES if it looks "
-                "secret; or read it in the script, and use its value in the function"
+                "the node's environment, without variables whose names look secret: "
+                f"{advice.set_variable(error.args[0])}; or read it in the script, and use its "
+                "value in the function"
             )
         if self.problems and isinstance(error, NameError | AttributeError | ImportError):
             failures = "; ".join(f"{p.text} ({p.file}, line {p.line})" for p in self.problems[:3])
@@ -131,6 +132,8 @@ class ProcessState:
                 "some modules of the script could not be imported completely on this node: "
                 f"{failures}"
             )
+        if isinstance(error, ModuleNotFoundError) and advice.own_origin() != "embedded":
+            return f"if your script has this package, {advice.match_packages(advice.own_origin())}"
         return self.explain_folder(error)
 
     def describe(self, error: BaseException) -> str:

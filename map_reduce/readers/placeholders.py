@@ -11,6 +11,8 @@ from datetime import datetime, time, timedelta
 from functools import cache
 from typing import Any, NoReturn
 
+from map_reduce.util import advice
+
 _COARSE_ATTRIBUTES = frozenset(
     {"year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo", "utcoffset"}
     | {"date", "weekday", "isoweekday", "isocalendar", "toordinal", "strftime"}
@@ -91,7 +93,7 @@ class PandasValue(CellPlaceholder):
     def _error(self) -> Exception:
         return ModuleNotFoundError(
             f"column {self._column!r} has nanoseconds, periods or intervals, which need pandas; "
-            "install it on every node",
+            + advice.install("pandas"),
             name="pandas",
         )
 

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-from map_reduce.fingerprints.packages import find_versions, list_distributions
+import importlib
+import os
+from collections.abc import Sequence
+from importlib.machinery import PathFinder
+
+from map_reduce.fingerprints.packages import find_paths, find_versions, list_distributions
 from map_reduce.messages import GetPackages, NodePackages
 from map_reduce.server.shared_files import sees_file
+from map_reduce.util.advice import own_origin
+from map_reduce.util.environment import import_path
 
 
 def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
@@ -13,6 +20,16 @@ def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
     borrowed = tuple(
         module for module, stamp in request.files if module not in found and sees_file(stamp)
     )
-    return NodePackages(
-        has_slots, found, borrowed, list_distributions() if request.lists_all else {}
-    )
+    distributions = list_distributions() if request.lists_all else {}
+    if request.needed:
+        importlib.invalidate_caches()  # the user can just have followed the advice to install one
+    absent = tuple(name for name in request.needed if not _can_find(name, request.script_path))
+    return NodePackages(has_slots, found, borrowed, distributions, absent, own_origin())
+
+
+def _can_find(module: str, script_path: Sequence[str]) -> bool:
+    *above, name = module.split(".")
+    if not above and name.isidentifier() and find_paths(name):  # this also asks import hooks
+        return True
+    folders = [os.path.join(folder, *above) for folder in (*import_path(), *script_path)]
+    return PathFinder.find_spec(name, folders) is not None

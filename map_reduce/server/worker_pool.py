@@ -70,12 +70,14 @@ def start_workers_early(
     config: NodeConfig,
     alone: bool = False,
     prestarted: PrestartedInterpreter | None = None,
+    own_variables: tuple[tuple[str, str], ...] = (),
 ) -> StartingWorkers:
     """Start the fork server for the node at this address, or use the ``prestarted`` interpreter.
 
     Args:
         alone: whether no neighbours wait for answers of this node. Then its workers have the
             priority of this process, and can open as many files as it can.
+        own_variables: environment variables for the workers alone.
 
     Raises:
         ConfigError: the workers' user does not exist, or this process cannot switch to it.
@@ -83,9 +85,8 @@ def start_workers_early(
     scratch = ScratchFolder()
     try:
         in_script = alone and not config.worker_user  # others do not get the script's environment
-        spawner = WorkerSpawner(
-            _launch_settings(node, cluster, config, scratch, alone), in_script=in_script
-        )
+        settings = _launch_settings(node, cluster, config, scratch, alone, own_variables)
+        spawner = WorkerSpawner(settings, in_script=in_script)
     except BaseException:
         scratch.close()
         raise
@@ -113,7 +114,12 @@ def open_pool(
 
 
 def _launch_settings(
-    node: str, cluster: ClusterConfig, config: NodeConfig, scratch: ScratchFolder, alone: bool
+    node: str,
+    cluster: ClusterConfig,
+    config: NodeConfig,
+    scratch: ScratchFolder,
+    alone: bool,
+    own_variables: tuple[tuple[str, str], ...],
 ) -> LaunchSettings:
     workers = scratch.path
     user = WorkerUser.named(config.worker_user)
@@ -132,6 +138,7 @@ def _launch_settings(
         cluster.hash_seed,
         workers,
         niceness=0 if alone else NICENESS,
+        own_variables=own_variables,
         limits=Limits(
             open_files_max,
             config.worker_file_mb_max,

@@ -23,6 +23,7 @@ from map_reduce.session.node_process import (
 )
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.advice import ORIGIN_VARIABLE
 from map_reduce.util.scratch import remove_abandoned
 
 WHOLE_POLL_S = 0.05
@@ -72,10 +73,10 @@ class LocalCluster:
             raise
 
     def _launch(self, number: int, first_port: int, *join: Address) -> NodeLaunch:
-        settings = {}
+        settings = {ORIGIN_VARIABLE: "local"}
         if (metrics := self._metrics) is not None and metrics.port:
             address = Address(metrics.host, metrics.port + number)
-            settings = {"MR_METRICS_ADDRESS": str(address)}
+            settings["MR_METRICS_ADDRESS"] = str(address)
         launch = NodeLaunch(
             port=first_port and first_port + number,
             join=join,

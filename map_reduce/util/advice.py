@@ -36,7 +36,7 @@ _INSTALL: dict[Origin, str] = {
 }
 
 _MATCH_PACKAGES: dict[Origin, str] = {
-    "embedded": "install the same versions for the script and its workers",
+    "embedded": "install the package in the script's environment",
     "local": f"{_RESTART_LOCAL} in the script's environment",
     "up": "run `map-reduce up --same-packages`, or `map-reduce up --requirements FILE`",
     "manual": "install the same versions on every node, or in the nodes' image",
@@ -94,7 +94,7 @@ def set_variable(name: str) -> str:
     """Say how to give an environment variable to this process."""
     origin = own_origin()
     advice = _SET_VARIABLE[origin].format(name)
-    if origin not in ("embedded", "up") and looks_secret(name):
+    if origin != "up" and looks_secret(name):
         advice += ", and add its name to MR_WORKER_VARIABLES there, because it looks secret"
     return advice
 

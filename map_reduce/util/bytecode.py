@@ -14,10 +14,18 @@ import bisect
 import dis
 import enum
 import functools
+import math
 import types
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
+
+_AROUND_IMPORTS = (
+    *("RESUME", "GEN_START", "RETURN_GENERATOR", "MAKE_CELL", "COPY_FREE_VARS", "NOP"),
+    *("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT", "IMPORT_", "SWAP", "ROT_TWO"),
+    *("STORE_FAST", "STORE_DEREF", "STORE_GLOBAL", "POP_TOP"),
+)
+"""The beginnings of the names of the instructions that start a function, or make up an import."""
 
 IMPORTING_FUNCTIONS = frozenset(("import_module", "__import__"))
 
@@ -188,6 +196,21 @@ def find_imports(code: types.CodeType) -> tuple[ImportStatement, ...]:
     return tuple(
         _read_import(steps, at) for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"
     )
+
+
+def find_leading_imports(code: types.CodeType) -> Iterator[str]:
+    """Yield the modules that every call of a function imports: those of the absolute imports with
+    which it begins, outside of any ``try``."""
+    steps = _decode(code) if _has_imports(code) else []
+    # From Python 3.11 on, `try` has no instruction. A generator has a handler of another kind.
+    handlers = {step.offset for step in steps if step.opname == "PUSH_EXC_INFO"}
+    table = getattr(dis.Bytecode(code), "exception_entries", ()) if handlers else ()
+    tried_from = min((row.start for row in table if row.target in handlers), default=math.inf)
+    for at, step in enumerate(steps):
+        if step.offset >= tried_from or not step.opname.startswith(_AROUND_IMPORTS):
+            return
+        if step.opname == "IMPORT_NAME" and not (statement := _read_import(steps, at)).level:
+            yield statement.name
 
 
 def _read_import(steps: Sequence[dis.Instruction], at: int) -> ImportStatement:

@@ -27,13 +27,16 @@ class LaunchSettings(NamedTuple):
     limits: Limits = DEFAULT_LIMITS
     variables: frozenset[str] = frozenset()  # that user code gets although they look like secrets
     user: WorkerUser | None = None  # None: the node's user
+    own_variables: tuple[tuple[str, str], ...] = ()  # that the node itself does not have
 
     def environment(self) -> Mapping[str, str]:
         """The environment of an interpreter that starts now."""
         from map_reduce.workers.interpreter import worker_environment  # late: only nodes need it
 
         user_variables = {} if self.user is None else self.user.environment
-        return worker_environment(self.hash_seed, self.variables, user_variables)
+        return worker_environment(
+            self.hash_seed, self.variables, {**user_variables, **dict(self.own_variables)}
+        )
 
     def as_user(self) -> Mapping[str, Any]:
         """The arguments of ``Popen`` that set the user."""

@@ -8,6 +8,7 @@ from datetime import date
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, shortened
+from map_reduce.util import advice
 from map_reduce.writers.columns import JOB_TABLE, name_columns, split_all
 from map_reduce.writers.text import valid_text
 from map_reduce.writers.unwritable import unwritable_error
@@ -21,7 +22,7 @@ def require_pyarrow() -> Any:
         import pyarrow as pa
     except ImportError as error:
         raise ConfigError(
-            f"to have results as a table, run pip install pyarrow ({error})"
+            f"to have results as a table, {advice.install('pyarrow')} ({error})"
         ) from error
     return pa
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from map_reduce.errors import ConfigError
+from map_reduce.util import advice
 
 
 class Compressor(Protocol):
@@ -26,8 +27,8 @@ def make_compressor(packing: str) -> Compressor:
         compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:
         raise ConfigError(
-            "to save results compressed with Zstandard, run pip install backports.zstd here "
-            "and on every node; gz needs nothing"
+            f"to save results compressed with Zstandard, {advice.install('backports.zstd')}; "
+            "gz needs nothing"
         ) from None
     return compressor
 

@@ -258,7 +258,7 @@ def test_packed_formats_are_known(monkeypatch):
             check_format(wrong)
     for module in ("compression", "compression.zstd", "backports", "backports.zstd"):
         monkeypatch.setitem(sys.modules, module, None)
-    with pytest.raises(ConfigError, match=r"pip install backports.zstd here and on every"):
+    with pytest.raises(ConfigError, match=r"pip install backports.zstd; gz needs"):
         check_format("csv.zst")
 
 

@@ -548,7 +548,7 @@ def test_options_that_cannot_be_sent() -> None:
 @pytest.mark.parametrize(
     ("address", "without", "advice"),
     [
-        ("s3://books/a", "fsspec", r"pip install s3fs here and on every node"),
+        ("s3://books/a", "fsspec", r"pip install s3fs"),
         ("s3://books/a", "s3fs", r"pip install s3fs"),
         ("gs://books/a", "gcsfs", r"pip install gcsfs"),
         ("https://{nobody}/a", "aiohttp", r"pip install fsspec aiohttp"),
@@ -556,7 +556,7 @@ def test_options_that_cannot_be_sent() -> None:
         (
             "webhdfs://{nobody}/a",
             "requests",
-            "pip install fsspec .*, and the package that it needs",
+            "pip install fsspec, and the package that it needs",
         ),
     ],
 )

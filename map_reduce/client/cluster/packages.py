@@ -12,11 +12,11 @@ from map_reduce.errors import ClusterError
 from map_reduce.fingerprints.packages import list_distributions
 from map_reduce.messages import GetPackages, NodePackages
 from map_reduce.messages.identifiers import Member
+from map_reduce.server.discovery import find_origin
 from map_reduce.session.cluster import Session
+from map_reduce.util import advice
 
 log = logging.getLogger(__name__)
-
-CURE = "install the same versions everywhere: map-reduce up --requirements FILE"
 
 ANSWER_S_MAX = 5.0
 """The first answer of a node can take a moment, because it reads the records of its installer."""
@@ -37,12 +37,14 @@ class EnvironmentDifferences(NamedTuple):
         versions: one for each package that has several versions, so that results can differ.
         missing: one for each group of nodes that lacks packages.
         silent: the nodes that did not answer.
+        cure: how to give the nodes the packages of this process.
     """
 
     compared: int
     versions: list[str]
     missing: list[str]
     silent: list[Member]
+    cure: str
 
 
 def ask_for_packages(
@@ -84,7 +86,14 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
     ]
     versions = [*describe_versions(own, nodes, "this environment")]
     silent = [member for member in members if member not in answers]
-    return EnvironmentDifferences(len(nodes), versions, missing, silent)
+    cure = advice.match_packages(read_origin(answers))
+    return EnvironmentDifferences(len(nodes), versions, missing, silent, cure)
+
+
+def read_origin(answers: Mapping[Member, NodePackages]) -> advice.Origin:
+    """Return how the cluster of these nodes was made. Older nodes do not say it."""
+    named = next((answer.origin for answer in answers.values() if answer.origin), "")
+    return advice.parse_origin(named, find_origin(member.address for member in answers))
 
 
 def describe_versions(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.errors import ConfigError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
+from map_reduce.util import advice
 
 
 def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
@@ -24,13 +25,10 @@ def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
             f"the format of map_batches is {shown(format)}{hint}; it can be {', '.join(formats)}. "
             "For lists of items, leave it out"
         )
-    libraries = ["pyarrow"] if format == "arrow" else ["pyarrow", format]
-    if missing := [name for name in libraries if find_spec(name) is None]:
-        raise ConfigError(
-            f"for map_batches(format={format!r}), run pip install {' '.join(missing)}, here and on "
-            "every node"
-        )
-    return plan.OnFrames(function, format)
+    step = plan.OnFrames(function, format)
+    if missing := [name for name in step.modules if find_spec(name) is None]:
+        raise ConfigError(f"for map_batches(format={format!r}), {advice.install(*missing)}")
+    return step
 
 
 def _takes_frames(feed: plan.Feed) -> bool:

@@ -193,6 +193,7 @@ class PipelineRunner:
         stages = PipelineStages(
             tuple(stage.for_nodes() for stage in plan.stages),
             plan.needs_line_numbers,
+            plan,
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
             streams=streams,
             is_open=is_open,

@@ -72,7 +72,7 @@ def submit_in_stages(
     )
     # This reduce is only for replays. As a partial, it is no ready-made one that would wrap map.
     staged = Job(program, partial(functions.reduce), None, job.name, job.options)
-    hidden = PipelineStages(stages, numbered=True, plan_cache=plan_cache, is_hidden=True)
+    hidden = PipelineStages(stages, numbered=True, work=job, plan_cache=plan_cache, is_hidden=True)
     try:
         return submit(session, staged, sources, slots, loads, hidden)
     except FunctionError:

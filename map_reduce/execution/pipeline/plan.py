@@ -222,6 +222,11 @@ class OnFrames(PlanFunction, frozen=True):
     function: Callable[[Any], Any]
     format: FrameFormat
 
+    @property
+    def modules(self) -> tuple[str, ...]:
+        """The libraries that its frames need."""
+        return ("pyarrow",) if self.format == "arrow" else ("pyarrow", self.format)
+
     def __call__(self, batch: list[Any]) -> Any:
         from map_reduce.execution.pipeline.frames import call_with_frame
 

@@ -27,6 +27,7 @@ from typing import Any, BinaryIO
 from map_reduce.errors import FunctionError, MapReduceError
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.objects import is_pickled_as_list
+from map_reduce.util import advice
 from map_reduce.util.native import compiled
 
 SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
@@ -92,8 +93,8 @@ def load(
     except ModuleNotFoundError as error:
         raise kind(
             f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "
-            "installed on this node; install it on every node, or, if it is your own module, "
-            "import it at the top of the script, so that it is sent to the nodes"
+            f"installed on this node; {advice.match_packages(advice.own_origin())}. If it is your "
+            "own module, import it at the top of the script, so that it is sent to the nodes"
         ) from error
     except (ImportError, AttributeError) as error:
         raise kind(

@@ -115,8 +115,8 @@ def no_node_with_packages(seconds: float) -> Failure:
     return Failure(
         NoNodeError.__name__,
         f"for {seconds:g} s there has been no node that has the job's packages and can run its "
-        "tasks. `map-reduce doctor` shows what the nodes lack, and `map-reduce up --requirements "
-        "FILE` installs it. Then submit the job again.",
+        "tasks. `map-reduce doctor` shows what the nodes lack, and how to install it. "
+        "Then submit the job again.",
     )
 
 

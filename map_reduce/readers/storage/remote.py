@@ -20,17 +20,21 @@ from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
+from map_reduce.util import advice
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, redact_address, split_address
 
 _PACKAGES = {
-    "gs": "gcsfs",
-    "gcs": "gcsfs",
-    "http": "fsspec aiohttp",
-    "https": "fsspec aiohttp",
-    **dict.fromkeys(NATIVE_SCHEMES, "hdfs-native"),
-    **dict.fromkeys(S3_SCHEMES, "s3fs"),
+    **{scheme: {"gcsfs": "gcsfs"} for scheme in ("gs", "gcs")},
+    **{scheme: {"fsspec": "fsspec", "aiohttp": "aiohttp"} for scheme in WEB_SCHEMES},
+    # fsspec can also reach HDFS through pyarrow, so only its own absence is certain to matter.
+    **{scheme: {"fsspec": "hdfs-native"} for scheme in NATIVE_SCHEMES},
+    **{scheme: {"s3fs": "s3fs"} for scheme in S3_SCHEMES},
 }
-"""The packages that each scheme needs."""
+
+
+def list_packages(scheme: str) -> dict[str, str]:
+    """Return the modules that a scheme cannot do without, each with the package to install."""
+    return _PACKAGES.get(scheme, {"fsspec": "fsspec"})
 
 
 def open_store(address: str, storage: Storage) -> RemoteStore:
@@ -66,13 +70,11 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
 
 
 def _install_advice(scheme: str, address: str, error: Exception) -> str:
-    what = _PACKAGES.get(scheme, "fsspec")
+    cure = advice.install(*list_packages(scheme).values())
     more = (
         "" if scheme in _PACKAGES else f", and the package that it needs for {scheme}:// ({error})"
     )
-    return (
-        f"to use {redact_address(address)!r}, run pip install {what} here and on every node{more}"
-    )
+    return f"to use {redact_address(address)!r}, {cure}{more}"
 
 
 def download_file(split: FileText) -> OpenFile:

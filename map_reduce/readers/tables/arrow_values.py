@@ -25,6 +25,7 @@ from pyarrow import types
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.readers.placeholders import InvalidTime, PandasValue, pandas_value
 from map_reduce.readers.tables.plain_columns import plain_values
+from map_reduce.util import advice
 
 Converter = Callable[[Any], Any]
 """Returns the Python value of a scalar of pyarrow."""
@@ -69,8 +70,8 @@ def column_values(
             return [*_one_by_one(name, column, convert or _as_py, problems)]
     except KeyError as error:  # of zoneinfo or pytz
         raise ConfigError(
-            f"column {name!r} has a time zone that is unknown here ({error}). Install or update "
-            "tzdata on every node, or read only other columns"
+            f"column {name!r} has a time zone that is unknown here ({error}). To get or "
+            f"update it, {advice.install('tzdata')}; or read only other columns"
         ) from error
 
 

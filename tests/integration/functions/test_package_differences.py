@@ -141,7 +141,7 @@ def test_another_version_is_said_once_with_its_node_and_the_cure(scene, runs):
     (warning,) = runs["first"]["warnings"]
     assert f"rates is 1.0 in your script and 2.0 on {scene.poor}" in warning
     assert f"below is 5 in your script and 6 on {scene.poor}" in warning
-    assert "map-reduce up --requirements FILE" in warning
+    assert "install the same versions on every node" in warning
     assert "unused" not in warning
     assert runs["second"]["warnings"] == runs["ignored"]["warnings"] == []
     assert sum(runs["second"]["result"].values()) == 60
@@ -209,7 +209,7 @@ def test_doctor_shows_differences_to_here_and_among_nodes(scene):
     assert f"unused is 1.0 in this environment and 8 on {scene.full} and 9 on" in done.stdout
     assert f"missing on {scene.poor}: rare, scarce" in done.stdout
     assert "missing on all nodes: lent" in done.stdout
-    assert "map-reduce up --requirements FILE" in done.stdout
+    assert "install the same versions on every node" in done.stdout
 
 
 def test_an_embedded_node_compares_nothing(scene):

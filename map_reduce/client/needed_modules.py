@@ -1,0 +1,135 @@
+"""Lists the modules without which the tasks of a run must fail.
+
+Only what is certain is listed, because a run is refused for it (``package_check.py``). The modules
+that functions refer to by global names are left out: without these the functions do not unpickle,
+so no record is mapped anyway.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from map_reduce.errors import InputError
+from map_reduce.job import Job
+from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split
+from map_reduce.readers.storage.local import is_address
+from map_reduce.util.bytecode import find_leading_imports
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.plan import PipelinePlan
+
+
+class NeededModule(NamedTuple):
+    """A module that tasks import.
+
+    Attributes:
+        package: its name for pip; "" for an import of the user, for which that is unknown.
+        purpose: completes "the run needs it …".
+    """
+
+    module: str
+    package: str
+    purpose: str
+
+
+_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+
+_COMPRESSIONS = {"zstd": (_ZSTD, (".zst", ".zstd")), "lz4": ("lz4", (".lz4",))}
+"""The module and the usual endings for each compression that needs a package."""
+
+_KINDS = {"table": "pyarrow", "batches": "pyarrow", "workbook": "openpyxl"}
+"""The module for each kind of records that needs a package."""
+
+
+def list_for_work(work: Job | PipelinePlan, installed: Collection[str]) -> Iterator[NeededModule]:
+    """Yield what the functions and the output need.
+
+    Args:
+        installed: the top-level modules that the functions use, and that are not sent with them.
+    """
+    if isinstance(work, Job):
+        yield from _list_for_format(work.save_as)
+        for own in (work.map, work.reduce):
+            yield from _list_for_function(own, installed)
+        return
+    from map_reduce.execution.pipeline import plan  # late: a job does not need it
+
+    for stage in work.stages:
+        if isinstance(stage.output, plan.WriteFiles):
+            yield from _list_for_format(stage.output.format)
+        later = stage.later.operations if stage.later else ()
+        functions = [getattr(step, "function", None) for step in (*stage.operations, *later)]
+        for function in (*functions, getattr(stage.output, "reduce", None)):
+            if isinstance(function, plan.OnFrames):
+                purpose = f"for map_batches(format={function.format!r})"
+                yield from (NeededModule(name, name, purpose) for name in function.modules)
+                function = function.function
+            yield from _list_for_function(function, installed)
+
+
+def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
+    """Yield what the nodes need to read these splits. Files that the script sends are unpacked."""
+    files: list[FileText] = []
+    kinds: dict[str, str] = {}
+    for split in splits:
+        if isinstance(split, BlockText):
+            kinds.setdefault(split.format.rows.kind, split.path)
+        elif isinstance(split, FileText | FileTexts):
+            files += split.texts() if isinstance(split, FileTexts) else [split]
+    schemes: dict[str, str] = {}
+    for file in files:
+        kinds.setdefault(file.format.rows.kind, file.path)
+        if is_address(file.path):
+            schemes.setdefault(file.path.partition("://")[0].lower(), file.path)
+    for kind, path in kinds.items():
+        if module := _KINDS.get(kind):
+            yield NeededModule(module, module, f"to read {path!r}")
+    for scheme, path in schemes.items():
+        from map_reduce.readers.storage.remote import list_packages  # late: few jobs need it
+
+        for module, package in list_packages(scheme).items():
+            yield NeededModule(module, package, f"to read {path!r}")
+    for packing, (module, endings) in _COMPRESSIONS.items():
+        named = [file for file in files if file.path.lower().endswith(endings) and not file.start]
+        largest = max(named, key=lambda file: file.file_size, default=None)
+        if largest is not None and _detect_packing(largest) == packing:
+            yield NeededModule(module, module, f"to read {largest.path!r}")
+
+
+def _detect_packing(file: FileText) -> str:
+    """Return the compression that a reader would undo: the first bytes decide, not the name."""
+    from map_reduce.readers.kinds import get_record_kind
+    from map_reduce.readers.split_reader import open_split
+    from map_reduce.readers.storage.unpacking import HEAD_BYTES, detect_packing
+
+    if not get_record_kind(file.format).is_text:
+        return ""
+    try:
+        with open_split(file) as opened:
+            return detect_packing(opened.read_at(0, min(HEAD_BYTES, file.file_size)), file.path)
+    except InputError:  # the file's task reports that, or leaves the file out
+        return ""
+
+
+def _list_for_format(format: str) -> Iterator[NeededModule]:
+    if format:
+        from map_reduce.writers.formats import look_up_format, split_format
+
+        is_zstd = split_format(format)[1] == "zst"
+        if module := _ZSTD if is_zstd else look_up_format(format).package:
+            yield NeededModule(module, module, f"to save as {format}")
+
+
+def _list_for_function(function: object, installed: Collection[str]) -> Iterator[NeededModule]:
+    while isinstance(function, partial | types.MethodType):
+        function = function.func if isinstance(function, partial) else function.__func__
+    if isinstance(function, types.FunctionType):
+        for name in find_leading_imports(function.__code__):
+            top = name.partition(".")[0]
+            is_stand_in = getattr(sys.modules.get(top), "__name__", top) != top
+            if top in installed and not is_stand_in:
+                yield NeededModule(top, "", f"for the import in {function.__qualname__}")

@@ -1,0 +1,231 @@
+"""Real nodes in an environment that has only what this library cannot do without."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import subprocess
+import sys
+import sysconfig
+import venv
+from functools import partial
+from pathlib import Path
+
+import openpyxl
+import pyarrow.parquet
+import pytest
+from lz4 import frame
+from store_servers import nothing_kept, web_server
+
+from map_reduce import Excel, Files, Options, Parquet, ServerInterface, reducers
+from map_reduce.client import package_check
+from map_reduce.errors import ConfigError, MapReduceError
+from map_reduce.pickling import process_settings
+from map_reduce.session import node_process
+from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.testing import ChaosCluster
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:.*packages")]
+
+ROOT = Path(__file__).parents[3]
+SITE = sysconfig.get_path("purelib")
+REQUIRED = ("Pyro4", "serpent", "msgspec", "cloudpickle", "typing_extensions")
+LOCAL_CURE = "in the environment in which `map-reduce cluster` runs"
+
+
+@pytest.fixture(scope="module")
+def bare_command(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("bare")
+    venv.create(folder, symlinks=True)
+    site = next(folder.glob("lib/*/site-packages"))
+    for path in [ROOT / "map_reduce", *Path(SITE).iterdir()]:
+        if path.stem in (*REQUIRED, "map_reduce") and not (site / path.name).exists():
+            (site / path.name).symlink_to(path)
+    return [str(folder / "bin/python"), "-m", "map_reduce"]
+
+
+@pytest.fixture(scope="module")
+def cluster(bare_command):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node_process, "program_command", lambda: bare_command)
+        patch.delenv("PYTHONPATH", raising=False)
+        with LocalCluster(1, slots=1) as started:
+            patch.undo()
+            yield started
+
+
+@pytest.fixture
+def borrowing(cluster):
+    with ServerInterface(str(cluster.nodes[0].address), quiet=True) as server:
+        yield server
+
+
+def hide_packages(monkeypatch):
+    """Act as if the script's packages were in a folder that the node does not have."""
+    for module in (package_check, process_settings):
+        monkeypatch.setattr(module, "import_path", lambda: [str(Path(__file__).parent)])
+
+
+@pytest.fixture
+def server(borrowing, monkeypatch, tmp_path):
+    hide_packages(monkeypatch)
+    monkeypatch.chdir(tmp_path)
+    return borrowing
+
+
+@pytest.fixture
+def refused(tmp_path):
+    """Checks that a run is refused. The run gets a function that must never be called."""
+    mark = tmp_path / "called"
+
+    def check(run, *texts):
+        with pytest.raises(ConfigError, match="not started, because no node has") as raised:
+            run(lambda *record: mark.touch() or [(1, 1)])
+        assert [text for text in texts if text not in str(raised.value)] == []
+        assert not mark.exists()
+
+    return check
+
+
+def write_input(kind):
+    if kind == "pyarrow":
+        pyarrow.parquet.write_table(pyarrow.table({"a": [1]}), "in.parquet")
+        return Parquet("in.parquet")
+    if kind == "openpyxl":
+        book = openpyxl.Workbook()
+        book.active.append(["a"])
+        book.active.append([1])
+        book.save("in.xlsx")
+        return Excel("in.xlsx")
+    Path("a.txt").write_text("a\n")
+    Path("b.lz4").write_bytes(frame.compress(b"b\n"))
+    return [Path("a.txt"), Path("b.lz4")]
+
+
+@pytest.mark.parametrize("package", ["pyarrow", "openpyxl", "lz4"])
+def test_an_input_is_refused(server, refused, package):
+    data = write_input(package)
+    texts = f"{package}, which it needs to read", f"pip install {package} {LOCAL_CURE}"
+    refused(lambda note: server.read(data).map(note).collect(), *texts)
+    refused(lambda note: server.startup(data, note, reducers.sum), *texts)
+
+
+def test_the_name_of_a_file_is_no_reason(server):
+    Path("a.lz4").write_bytes(gzip.compress(b"a\n"))
+    assert server.read(Path("a.lz4")).collect() == ["a"]
+
+
+def test_an_address_is_refused_if_the_nodes_read_it(server, refused):
+    with nothing_kept(), web_server() as web:
+        web.files["a.txt"] = b"a\n"
+        data = Files(web.address("a.txt"))
+        refused(lambda note: server.read(data).map(note).collect(), "install fsspec aiohttp")
+        web.gives_ranges = web.tells_size = False  # so the script fetches the file
+        assert server.read(data).collect() == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("format", "package"), [("parquet", "pyarrow"), ("csv.zst", "backports.zstd")]
+)
+def test_an_output_is_refused(server, refused, format, package):
+    if package == "backports.zstd" and sys.version_info >= (3, 14):
+        pytest.skip("Python has Zstandard")
+    text = f"{package}, which it needs to save as {format}"
+    refused(lambda note: server.read([1]).map(note).sort().save("out", format=format), text)
+    assert [*Path().glob("out/*")] == []
+    for options in (Options(), Options(retry=2)):
+        start = partial(server.startup, [1], save_as=format, options=options)
+        refused(lambda note, start=start: start(note, reducers.sum), text)
+
+
+@pytest.mark.parametrize("options", [Options(), Options(seed=1)])
+def test_frames_are_refused(server, refused, options):
+    def run(note):
+        rows = server.read([1], options=options).map(note).sort()
+        rows.map_batches(lambda frame: frame, format="pandas").collect()
+
+    refused(run, "for map_batches(format='pandas')", "pip install pyarrow pandas")
+
+
+def test_an_import_that_every_call_runs_is_refused(server, refused):
+    def late(*record):
+        import lz4.frame
+
+        yield lz4.frame, 1
+
+    texts = "lz4, which it needs for the import in", "late", "`map-reduce stop`"
+    refused(lambda note: server.read([1]).map(note).sort().flat_map(late).collect(), *texts)
+    refused(lambda note: server.startup([1], note, late), *texts)
+    refused(lambda note: list(server.map(late, [1])), *texts)
+    ignoring = server.read([], options=Options(on_package_mismatch="ignore"))
+    assert ignoring.flat_map(late).collect() == []
+
+
+def test_an_import_that_can_be_done_without_is_no_reason(server):
+    def tries(item):
+        try:
+            import lz4
+        except ImportError:
+            return "without"
+        return lz4
+
+    def seldom(item):
+        if item is None:
+            import lz4
+
+            return lz4
+        return item
+
+    assert server.read([1]).map(tries).map(seldom).collect() == ["without"]
+    with pytest.raises(MapReduceError, match=r"(?s)No module named 'lz4'.*`map-reduce stop`"):
+        server.read([None]).map(seldom).collect()
+
+
+def test_a_module_in_a_global_fails_before_the_first_call(server):
+    mark = Path("called").absolute()
+    rows = server.read([1]).map(lambda item: mark.touch() or item).sort()
+    with pytest.raises(MapReduceError, match=r"(?s)lz4.*`map-reduce stop`"):
+        rows.map(lambda item, module=frame: module).collect()
+    assert not mark.exists()
+
+
+def test_a_missing_variable_names_the_command(server):
+    with pytest.raises(MapReduceError, match="set NO_SUCH_RATE for `map-reduce cluster`; or"):
+        server.read([1]).map(lambda item: os.environ["NO_SUCH_RATE"]).collect()
+
+
+def test_the_shell_is_refused(cluster, tmp_path):
+    (tmp_path / "in.txt").write_text("a\n")
+    hiding = (
+        "from map_reduce.client import package_check; package_check.import_path = list; "
+        "import map_reduce.__main__"
+    )
+    flags = "--map", "words", "--reduce", "sum", "--output", "out", "--format", "parquet"
+    address = str(cluster.nodes[0].address)
+    done = subprocess.run(
+        [sys.executable, "-c", hiding, "run", "in.txt", *flags, "--address", address],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert done.returncode == 2
+    assert "no node has pyarrow" in " ".join(done.stderr.split())
+
+
+def test_workers_that_borrow_a_package_are_not_refused(borrowing, tmp_path):
+    borrowing.read([{"a": 1}]).save(tmp_path / "out", format="parquet")
+    assert borrowing.read(Parquet(tmp_path / "out")).collect() == [{"a": 1}]
+
+
+def test_tasks_go_to_the_node_that_has_the_package(bare_command, monkeypatch, tmp_path):
+    with ChaosCluster(1) as cluster:
+        monkeypatch.setattr(node_process, "program_command", lambda: bare_command)
+        monkeypatch.delenv("PYTHONPATH", raising=False)
+        cluster.add()
+        cluster.await_whole()
+        hide_packages(monkeypatch)
+        with ServerInterface(str(cluster.nodes[1].address), quiet=True) as server:
+            rows = server.read(range(2000)).map(lambda number: {"prefix": sys.prefix})
+            rows.save(tmp_path / "out", format="parquet")
+    assert {*pyarrow.parquet.read_table(tmp_path / "out")["prefix"].to_pylist()} == {sys.prefix}

@@ -1,0 +1,40 @@
+"""The advice about nodes fits the way in which the cluster was made."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from map_reduce.ssh_setup.agent import OWNER_VARIABLE
+from map_reduce.util import advice
+
+
+def test_a_script_installs_for_itself():
+    assert advice.install("lz4") == "run pip install lz4"
+
+
+def test_a_node_of_up_names_the_flags_of_up_and_no_pip(monkeypatch):
+    monkeypatch.setenv(OWNER_VARIABLE, "/srv/node")
+    assert "list lz4 in a file for `map-reduce up --requirements FILE`" in advice.install("lz4")
+    assert "pip" not in advice.install("lz4")
+    assert advice.set_variable("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
+
+
+def test_only_a_secret_name_has_to_be_listed(monkeypatch):
+    monkeypatch.setenv(advice.ORIGIN_VARIABLE, "manual")
+    assert advice.set_variable("MODE") == "set MODE for every node"
+    assert "MR_WORKER_VARIABLES" in advice.set_variable("HF_TOKEN")
+
+
+@pytest.mark.parametrize("origin", get_args(advice.Origin))
+def test_only_a_cluster_of_up_is_told_to_run_up(origin, monkeypatch):
+    monkeypatch.setenv(advice.ORIGIN_VARIABLE, origin)
+    texts = (
+        advice.install("lz4"),
+        advice.match_packages(origin),
+        advice.set_variable("MODE"),
+        advice.upgrade_nodes(origin),
+        advice.upgrade_nodes(origin, at_once=True),
+    )
+    assert {"map-reduce up" in text for text in texts} == {origin == "up"}
