@@ -6,6 +6,8 @@ shell prints a greeting. They see neither the client's files and packages nor ea
 This mounts over /etc/passwd, so it is only for namespaces like those of scripts/suites/ssh.
 """
 
+from __future__ import annotations
+
 import contextlib
 import itertools
 import os
@@ -16,10 +18,11 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import map_reduce
-from lib.namespaces import network, run_tool
+from lib.namespaces import Host, network, run_tool
 from map_reduce._version import PYTHON
 
 FOLDER = Path("/run/hosts")
@@ -37,11 +40,11 @@ CLIENT_FOLDERS = (Path(__file__).parents[2], sys.prefix, tempfile.gettempdir(), 
 HIDE = 'for folder do [ ! -d "$folder" ] || mount -t tmpfs own "$folder" || exit; done'
 
 
-def ipv6_address(namespace):
+def ipv6_address(namespace: Host) -> str:
     return f"fd00::{namespace.address.rpartition('.')[2]}"
 
 
-def list_processes(namespace):
+def list_processes(namespace: Host) -> dict[int, str]:
     """The command lines by process id."""
     found = {}
     for pid in run_tool("ip", "netns", "pids", namespace.name).split():
@@ -50,7 +53,7 @@ def list_processes(namespace):
     return found
 
 
-def kill_processes(namespace):
+def kill_processes(namespace: Host) -> None:
     while pids := list_processes(namespace):
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
@@ -60,7 +63,7 @@ def kill_processes(namespace):
 class User:
     """A user at a machine of the network, with a home folder."""
 
-    def __init__(self, namespace, folder):
+    def __init__(self, namespace: Host, folder: Path) -> None:
         self.namespace, self.folder = namespace, folder
         self.environment = {
             "PATH": os.environ["PATH"],
@@ -69,7 +72,7 @@ class User:
             "PIP_NO_INDEX": "1",
         }
 
-    def start(self, *arguments):
+    def start(self, *arguments: object) -> subprocess.Popen[str]:
         """Start Python with these arguments."""
         return subprocess.Popen(
             self.namespace.command(sys.executable, *map(str, arguments)),
@@ -81,7 +84,7 @@ class User:
             start_new_session=True,
         )
 
-    def run_python(self, *arguments, status=0):
+    def run_python(self, *arguments: object, status: int = 0) -> str:
         started_s = time.monotonic()
         process = self.start(*arguments)
         output = process.communicate()[0]
@@ -90,19 +93,22 @@ class User:
         assert process.returncode == status
         return output
 
-    def run(self, *arguments, status=0):
+    def run(self, *arguments: object, status: int = 0) -> str:
         """Return the output of a command of map-reduce."""
-        return self.run_python("-m", "map_reduce", *arguments, status=status)
+        return self.run_python(
+            Path(sys.executable).with_name("map-reduce"), *arguments, status=status
+        )
 
 
 class Machine:
-    def __init__(self, name, namespace, uid):
+    def __init__(self, name: str, namespace: Host, uid: int) -> None:
         self.name, self.namespace, self.uid = name, namespace, uid
         self.home = FOLDER / f"{name}'s home"
         self.address = namespace.address if name != IPV6_ONLY else ipv6_address(namespace)
-        self.server = self.log_reader = None
+        self.server: subprocess.Popen[str] | None = None
+        self.log_reader: threading.Thread | None = None
 
-    def boot(self, *, python=True, forwarding=True):
+    def boot(self, *, python: bool = True, forwarding: bool = True) -> None:
         variables = "PATH=/usr/bin:/bin" if python else "PATH=/nowhere"
         if python and not Path(f"/usr/bin/python{PYTHON}").exists():
             variables = "PATH=/run/python/bin:/usr/bin:/bin LD_LIBRARY_PATH=/run/python/lib"
@@ -116,6 +122,7 @@ class Machine:
         script = f"{HIDE}; exec {shutil.which('sshd')} -D -e -f {config}"
         command = self.namespace.command("sh", "-c", script, "sh", *map(str, CLIENT_FOLDERS))
         self.server = subprocess.Popen(command, cwd="/", stderr=subprocess.PIPE, text=True)
+        assert self.server.stderr is not None
         said = []
         for line in self.server.stderr:
             said.append(line)
@@ -125,12 +132,12 @@ class Machine:
                 return
         raise AssertionError(said)
 
-    def programs(self):
+    def programs(self) -> list[str]:
         """The command lines of all processes but those of ssh and of the agent, which it ends."""
         found = list_processes(self.namespace).values()
         return [line for line in found if line and "sshd" not in line and "s.read(" not in line]
 
-    def kill(self):
+    def kill(self) -> None:
         kill_processes(self.namespace)
         if self.log_reader:
             self.log_reader.join()
@@ -138,13 +145,13 @@ class Machine:
             self.server.communicate()
         self.server = self.log_reader = None
 
-    def node_file(self, name):
+    def node_file(self, name: str) -> Path:
         (path,) = self.home.glob(f".local/share/map-reduce/*/*/{name}")
         return path
 
 
 @contextlib.contextmanager
-def firewall(hosts, *addresses):
+def firewall(hosts: Mapping[str, Machine], *addresses: str) -> Iterator[None]:
     """From these addresses, only port 22 of the jump host answers. All else is silent."""
     with contextlib.ExitStack() as stack:
         for name, host in hosts.items():
@@ -159,7 +166,7 @@ def firewall(hosts, *addresses):
 
 
 @contextlib.contextmanager
-def mounted(target, *source):
+def mounted(target: str | Path, *source: str) -> Iterator[None]:
     run_tool("mount", *source, str(target))
     try:
         yield
@@ -168,7 +175,9 @@ def mounted(target, *source):
 
 
 @contextlib.contextmanager
-def machines(names, jumps):
+def machines(
+    names: Sequence[str], jumps: Mapping[str, str]
+) -> Iterator[tuple[Host, dict[str, Machine]]]:
     """Yield the client's namespace, and machines that are not yet booted, by name.
 
     Args:
@@ -199,7 +208,7 @@ def machines(names, jumps):
                     host.kill()
 
 
-def make_users(hosts):
+def make_users(hosts: Mapping[str, Machine]) -> Path:
     """Make a home for each host; return a file like /etc/passwd that also has their users."""
     users = Path("/etc/passwd").read_text()
     shell = FOLDER / "talkative_shell"
@@ -214,7 +223,7 @@ def make_users(hosts):
     return FOLDER / "passwd"
 
 
-def write_ssh_files(hosts, jumps):
+def write_ssh_files(hosts: Mapping[str, Machine], jumps: Mapping[str, str]) -> None:
     for key in ("host_key", "user_key"):
         run_tool("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(FOLDER / key))
     (FOLDER / "user_key.pub").chmod(0o644)

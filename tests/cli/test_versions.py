@@ -29,7 +29,9 @@ def test_the_command_prints_the_version_and_the_digest(capsys: pytest.CaptureFix
 
 
 def test_what_up_installs_has_the_digest_of_the_clone(tmp_path: Path) -> None:
-    with zipfile.ZipFile(release._write_wheel(tmp_path / "a.whl", release._list_library())) as wheel:
+    with zipfile.ZipFile(
+        release._write_wheel(tmp_path / "a.whl", release._list_library())
+    ) as wheel:
         wheel.extractall(tmp_path)
     assert digest_in(tmp_path / "map_reduce") == digest_code()
 
