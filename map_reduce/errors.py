@@ -180,6 +180,9 @@ class NoNodeError(ClusterError):
     other_protocol = 0
     """The number of the protocol that a node speaks there, if it is not this version's; else 0."""
 
+    ssh_problems = ""
+    """Why no host carries a tunnel to the nodes, if that was tried."""
+
 
 class Unreachable(ClusterError):
     """No reply within the deadline. The request may or may not have been carried out."""

@@ -153,3 +153,10 @@ def command_in(module: str, function: str) -> Callable[[argparse.Namespace], int
         return status
 
     return run
+
+
+def add_ssh_flags(parser: argparse.ArgumentParser) -> None:
+    """Add the flags that say how ssh is called."""
+    add = parser.add_argument
+    add("--ssh", metavar="COMMAND", help="command to use for ssh, such as 'ssh -J gate'")
+    add("--ssh-config", metavar="FILE", help="configuration file for ssh")

@@ -19,6 +19,7 @@ from map_reduce.cli.flags import (
     add_cluster_flags,
     add_job_argument,
     add_output_flags,
+    add_ssh_flags,
     command_in,
 )
 from map_reduce.cli.init_process import fork_if_init_process
@@ -187,6 +188,14 @@ def _add_cluster_commands(commands: Any) -> None:
     )
     add_certs_flag(use, "client")
     use.add_argument("--nodes", type=int, help="wait until the cluster has this number of nodes")
+    use.add_argument(
+        "--through",
+        action="append",
+        default=[],
+        metavar="HOST",
+        help="reach the nodes through ssh to this host; repeat it to name others in case it fails",
+    )
+    add_ssh_flags(use)
     use.add_argument("--forget", action="store_true", help="forget the cluster")
     use.add_argument("--source", default="", help=argparse.SUPPRESS)
     use.set_defaults(command=command_in("use", "choose_cluster"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.exit_status import EXIT_FAILED
+from map_reduce.cli.ssh_flags import read_ssh_flags
 from map_reduce.errors import ConfigError
 from map_reduce.ssh_setup.down import take_down
 from map_reduce.ssh_setup.hosts import SshHost, parse_host, parse_hosts_file
@@ -80,17 +80,7 @@ def _read_common_flags(options: argparse.Namespace) -> dict[str, Any]:
     """Check the flags of both commands, and return what they change in the deployment."""
     if not options.wait >= 0:  # nan, too
         raise ConfigError(f"--wait is {options.wait:g}; it is a time in seconds, at least 0")
-    changes: dict[str, Any] = {}
-    if options.ssh is not None:
-        try:
-            changes["ssh"] = tuple(shlex.split(options.ssh)) or ("ssh",)
-        except ValueError as error:
-            raise ConfigError(f"--ssh is not a command: {error}") from error
-    if options.ssh_config is not None:
-        if options.ssh_config and not os.path.exists(options.ssh_config):
-            raise ConfigError(f"--ssh-config {options.ssh_config}: there is no such file")
-        changes["ssh_config"] = options.ssh_config and os.path.abspath(options.ssh_config)
-    return changes
+    return read_ssh_flags(options)
 
 
 def _show(line: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from map_reduce.cli.flags import command_in
+from map_reduce.cli.flags import add_ssh_flags, command_in
 from map_reduce.util.arguments import StoreOnce
 
 WAIT_S = 180.0
@@ -64,10 +64,9 @@ def add_up_and_down(commands: Any) -> None:
     )
     down.set_defaults(command=command_in("up", "run_down"))
 
-    for add in (up.add_argument, down.add_argument):
-        add("--ssh", metavar="COMMAND", help="command to use for ssh, such as 'ssh -J gate'")
-        add("--ssh-config", metavar="FILE", help="configuration file for ssh")
-        add(
+    for command in (up, down):
+        add_ssh_flags(command)
+        command.add_argument(
             "--wait",
             type=float,
             default=WAIT_S,

@@ -7,12 +7,16 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from map_reduce.cli.ssh_flags import read_ssh_flags
 from map_reduce.client.cluster.ring_report import collect_ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.discovery import ClusterFile, read_cluster_file, write_cluster_file
+from map_reduce.server.discovery import ClusterFile, SshRoute, read_cluster_file, write_cluster_file
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
+from map_reduce.session.tunnel import Tunnel
+from map_reduce.ssh_setup.hosts import parse_host
+from map_reduce.transport.credentials import Certificates
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.user_folders import cluster_file_path
 
@@ -27,11 +31,29 @@ def choose_cluster(options: argparse.Namespace) -> int:
     elif not options.addresses:
         raise ConfigError("name the addresses of some nodes, or --forget")
     else:
-        print(_remember(options.addresses, options.certs_folder, options.nodes, options.source))
+        route, certs = _read_route(options), options.certs_folder
+        print(_remember(options.addresses, certs, route, options.nodes, options.source))
     return 0
 
 
-def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, source: str) -> str:
+def _read_route(options: argparse.Namespace) -> SshRoute | None:
+    flags = read_ssh_flags(options)
+    if not options.through:
+        if flags:
+            raise ConfigError("--ssh and --ssh-config are for a tunnel; add --through HOST")
+        return None
+    return SshRoute(
+        tuple(parse_host(text).name for text in options.through), **flags, is_required=True
+    )
+
+
+def _remember(
+    addresses: Sequence[str],
+    certs: Path | None,
+    route: SshRoute | None,
+    nodes: int | None,
+    source: str,
+) -> str:
     """Write the cluster file. With ``nodes``, first wait until the ring is whole and has that size.
 
     Raises:
@@ -41,14 +63,19 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
     """
     entries = [Address.parse(text) for text in addresses]
     identity = credentials(certs)
+    if route is not None and not isinstance(identity, Certificates):
+        raise ConfigError("--through needs a client's certificates; add --certs FOLDER")
     until_s = time.monotonic() + (COMPLETE_S_MAX if nodes else 0.0)
     while True:
-        transport = PyroTransport(identity)
+        tunnel = None if route is None else Tunnel(route, entries)
+        transport = PyroTransport(identity, dialer=tunnel)
         try:
+            if tunnel is not None:
+                tunnel.open()
             session = connect(entries, transport)
         except NoNodeError as error:
             transport.close()
-            if time.monotonic() >= until_s:
+            if time.monotonic() >= until_s or (error.ssh_problems and error.untrusted):
                 raise
             missing = str(error)
         else:
@@ -66,7 +93,8 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
     path = cluster_file_path()
     folder = "" if certs is None else str(certs.resolve())
     node_addresses = tuple(str(member.address) for member in members)
-    write_cluster_file(ClusterFile(session.cluster_id, node_addresses, 0, "", folder, source), path)
+    content = ClusterFile(session.cluster_id, node_addresses, 0, "", folder, source, route)
+    write_cluster_file(content, path)
     return f"ServerInterface() finds the ring of {len(members)} nodes through {path}"
 
 

@@ -27,6 +27,22 @@ from map_reduce.util.user_folders import (
 )
 
 
+class SshRoute(msgspec.Struct, frozen=True):
+    """How a client gets to nodes whose ports it cannot reach.
+
+    Attributes:
+        hosts: the names, for ssh, of hosts that reach all nodes. One is used at a time.
+        ssh: the program, with its first arguments.
+        ssh_config: the path of its configuration, or "".
+        is_required: whether to use ssh even if the port of some node can be reached.
+    """
+
+    hosts: tuple[str, ...]
+    ssh: tuple[str, ...] = ("ssh",)
+    ssh_config: str = ""
+    is_required: bool = False
+
+
 class ClusterFile(msgspec.Struct, frozen=True):
     """The addresses of a cluster, and the credentials that its nodes accept.
 
@@ -36,6 +52,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
         token_file: path of the token; "" if the nodes accept only certificates.
         certs_folder: folder with a client's certificates; "" if the nodes accept the token.
         source: the program that wrote the file, if it needs to recognize it.
+        route: the way through ssh, if there is one.
     """
 
     cluster_id: str
@@ -44,6 +61,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     token_file: str = ""
     certs_folder: str = ""
     source: str = ""
+    route: SshRoute | None = None
 
 
 class ClusterLocation(msgspec.Struct, frozen=True):
@@ -54,6 +72,7 @@ class ClusterLocation(msgspec.Struct, frozen=True):
     binding: bool  # whether it is an error if no node answers there
     token_file: Path | None = None  # None: this user's
     certs_folder: Path | None = None
+    route: SshRoute | None = None
 
 
 def write_cluster_file(content: ClusterFile, path: Path) -> None:
@@ -135,7 +154,8 @@ def find_cluster(
 ) -> ClusterLocation | None:
     """Return where to look: ``address``, else the environment, else the cluster file, else None.
 
-    For an address that is also in the cluster file, the credentials named there are used.
+    For an address that is also in the cluster file, the credentials and the route named there
+    are used.
 
     Raises:
         ConfigError: an address or the cluster file cannot be read.
@@ -152,11 +172,12 @@ def find_cluster(
 
 
 def _with_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> ClusterLocation:
-    """Add the credentials from the cluster file if that has one of the addresses."""
-    if CERTS_VARIABLE not in environ:
-        with contextlib.suppress(ConfigError):  # it is not needed
-            known = _from_cluster_file(environ)
-            if known is not None and {*known.addresses} & {*location.addresses}:
+    """Add the route and the credentials from the cluster file if that has one of the addresses."""
+    with contextlib.suppress(ConfigError):  # it is not needed
+        known = _from_cluster_file(environ)
+        if known is not None and {*known.addresses} & {*location.addresses}:
+            location = msgspec.structs.replace(location, route=known.route)
+            if CERTS_VARIABLE not in environ:
                 return msgspec.structs.replace(
                     location, token_file=known.token_file, certs_folder=known.certs_folder
                 )
@@ -191,4 +212,5 @@ def _from_cluster_file(environ: Mapping[str, str]) -> ClusterLocation | None:
     addresses = tuple(Address.parse(part) for part in content.addresses)
     token_file = Path(content.token_file) if content.token_file else None
     certs_folder = Path(content.certs_folder) if content.certs_folder else None
-    return ClusterLocation(addresses, f"the cluster file {path}", False, token_file, certs_folder)
+    source = f"the cluster file {path}"
+    return ClusterLocation(addresses, source, False, token_file, certs_folder, content.route)

@@ -451,8 +451,15 @@ def connect_to_location(
     from map_reduce.transport.pyro import PyroTransport
 
     own_credentials = credentials(certs or location.certs_folder, location.token_file)
-    transport = PyroTransport(own_credentials, packing=packing)
+    tunnel = None
+    if location.route is not None and isinstance(own_credentials, Certificates):
+        from map_reduce.session.tunnel import Tunnel
+
+        tunnel = Tunnel(location.route, location.addresses)
+    transport = PyroTransport(own_credentials, packing=packing, dialer=tunnel)
     try:
+        if tunnel is not None:
+            tunnel.open()
         session = connect(location.addresses, transport, silent_s_max)
     except BaseException as error:  # Ctrl-C, too, must not leave connections and threads behind
         transport.close()

@@ -11,9 +11,10 @@ import msgspec
 
 from map_reduce.errors import ConfigError
 from map_reduce.server.discovery import read_cluster_file, remove_cluster_file
-from map_reduce.ssh_setup.fleet import Fleet, find_listening
+from map_reduce.ssh_setup.fleet import Fleet
 from map_reduce.ssh_setup.membership import accept_nodes, await_health, use_cluster
 from map_reduce.ssh_setup.planning import describe_other_protocol
+from map_reduce.ssh_setup.route import find_listening
 from map_reduce.ssh_setup.state import STATE_NAME, Deployment, deployment_folder, save_deployment
 from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.util.user_folders import cluster_file_path
@@ -39,7 +40,7 @@ def take_down(
         raise ConfigError(f"{unknown[0]!r} is not a host of the cluster: {', '.join(known)}")
     hosts = [host for host in deployment.hosts if not names or host.name in names]
     others = [host for host in deployment.hosts if host not in hosts]
-    if deployment.protocol != PROTOCOL_NUMBER and find_listening(others, deployment.port):
+    if deployment.protocol != PROTOCOL_NUMBER and find_listening(deployment, others):
         # They could not be asked whether they have taken over the data.
         raise ConfigError(describe_other_protocol(deployment.protocol))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
@@ -82,7 +83,7 @@ def _remove_hosts(
         if name in fleet.failures:
             break
         rest = tuple(host for host in deployment.hosts if host.name != name)
-        listening = find_listening(rest, deployment.port)
+        listening = find_listening(deployment, rest, [name])
         deployment = msgspec.structs.replace(deployment, hosts=rest, is_up=bool(listening))
         save_deployment(deployment)
         in_use = read_cluster_file(cluster_file_path())
@@ -93,7 +94,7 @@ def _remove_hosts(
             if problems := await_health(deployment, staying, wait_s, show, complete=has_left):
                 return [*problems, f"{name} is removed; map-reduce ring shows the others"]
             if len(listening) == len(rest):  # else the loss of another node would be hidden
-                accept_nodes(deployment, staying[0])
+                accept_nodes(deployment, staying)
     return []
 
 

@@ -10,11 +10,12 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.ssh_setup.agent import find_closed
 from map_reduce.ssh_setup.hosts import HostError, SshHost
 from map_reduce.ssh_setup.planning import HostFacts
+from map_reduce.ssh_setup.route import find_listening
 from map_reduce.ssh_setup.ssh import HostUnreachableError, SshConnection
 from map_reduce.ssh_setup.state import Deployment
+from map_reduce.util.ssh import make_printable
 
 HOSTS_AT_A_TIME = 64
 
@@ -55,7 +56,8 @@ class Fleet:
         self.for_each(self.usable, self._connect, LOGINS_AT_A_TIME)
         self.running = {name for name, facts in self.facts.items() if facts.running}
         failed = [host for host in self._deployment.hosts if host.name in self.failures]
-        self.running |= {host.name for host in find_listening(failed, self._deployment.port)}
+        listening = find_listening(self._deployment, failed, self.failures)
+        self.running |= {host.name for host in listening}
 
     def _connect(self, name: str) -> None:
         self.say(name, "connecting")
@@ -121,7 +123,7 @@ class Fleet:
         """Return a message for each failure, with the names of all hosts that have it."""
         names: dict[str, list[str]] = {}
         for name in filter(self.failures.__contains__, self.hosts):
-            text = _make_printable(str(self.failures[name]))
+            text = make_printable(str(self.failures[name]))
             if self.is_lost(name):
                 text += f"; if it is gone, run map-reduce down {name}"
             elif name in self.running:
@@ -133,21 +135,10 @@ class Fleet:
         """Show a line about a host."""
         with self._lock:
             if not self._is_closed:  # else the step has failed because it was interrupted
-                self._show(f"{name:{max(map(len, self.hosts))}}  {_make_printable(text)}")
+                self._show(f"{name:{max(map(len, self.hosts))}}  {make_printable(text)}")
 
     def close(self) -> None:
         with self._lock:
             self._is_closed = True
         for connection in self._connections.values():
             connection.close()
-
-
-def find_listening(hosts: Sequence[SshHost], port: int) -> list[SshHost]:
-    """Return the hosts that accept connections from this machine at this port."""
-    closed = {address for address, *_ in find_closed((host.address, port) for host in hosts)}
-    return [host for host in hosts if host.address not in closed]
-
-
-def _make_printable(text: str) -> str:
-    """The text of a host must not control the terminal."""
-    return "".join(sign if sign.isprintable() else "?" for sign in text)

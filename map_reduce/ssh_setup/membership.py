@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.findings import Finding, diagnose_ring
 from map_reduce.client.cluster.ring_report import collect_ring_report
 from map_reduce.client.cluster.stop import send_admin_request
 from map_reduce.errors import ClusterError
 from map_reduce.messages import AcceptNodes
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.discovery import ClusterFile, write_cluster_file
+from map_reduce.server.discovery import ClusterFile, ClusterLocation, write_cluster_file
+from map_reduce.session.cluster import Session, connect_to_location
 from map_reduce.ssh_setup.hosts import SshHost
+from map_reduce.ssh_setup.route import route_through
 from map_reduce.ssh_setup.state import Deployment, node_certs_folder
 from map_reduce.util.user_folders import cluster_file_path
 
@@ -44,20 +46,29 @@ def await_health(
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
     until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
-    while True:
-        try:
-            with open_cluster(str(addresses[0]), node_certs_folder(hosts[0])) as session:
+    with contextlib.ExitStack() as stack:
+        session = None  # one for all polls, since it can cost a login
+        while True:
+            try:
+                session = session or stack.enter_context(_open_session(deployment, hosts))
                 report = collect_ring_report(session, addresses)
-        except ClusterError as error:
-            findings = [Finding("ring", "", str(error))]
-        else:
-            findings = diagnose_ring(report, len(hosts), complete=complete)
-        if not findings or time.monotonic() >= until_s:
-            return [*map(_describe, findings)]
-        if time.monotonic() >= tell_at_s and findings[0].description != told:
-            tell_at_s, told = time.monotonic() + TELL_INTERVAL_S, findings[0].description
-            show(f"still waiting: {told}")
-        time.sleep(POLL_S)
+            except ClusterError as error:
+                findings = [Finding("ring", "", str(error))]
+            else:
+                findings = diagnose_ring(report, len(hosts), complete=complete)
+            if not findings or time.monotonic() >= until_s:
+                return [*map(_describe, findings)]
+            if time.monotonic() >= tell_at_s and findings[0].description != told:
+                tell_at_s, told = time.monotonic() + TELL_INTERVAL_S, findings[0].description
+                show(f"still waiting: {told}")
+            time.sleep(POLL_S)
+
+
+def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
+    """Connect to the node of the first host, if need be through any of them."""
+    address, route = Address(hosts[0].address, deployment.port), route_through(deployment, hosts)
+    location = ClusterLocation((address,), "the hosts of up", True, route=route)
+    return connect_to_location(location, str(address), node_certs_folder(hosts[0]))
 
 
 def _describe(finding: Finding) -> str:
@@ -65,9 +76,9 @@ def _describe(finding: Finding) -> str:
     return "; ".join(filter(None, (finding.description, advice)))
 
 
-def accept_nodes(deployment: Deployment, host: SshHost) -> None:
-    """Tell the ring of this host to stop expecting nodes that are gone. Raises ClusterError."""
-    with open_cluster(deployment.node_address(host), node_certs_folder(host)) as session:
+def accept_nodes(deployment: Deployment, hosts: Sequence[SshHost]) -> None:
+    """Tell the ring of these hosts to stop expecting nodes that are gone. Raises ClusterError."""
+    with _open_session(deployment, hosts) as session:
         for member in session.members():
             send_admin_request(session, member, AcceptNodes(), "ring --accept")
 
@@ -75,5 +86,6 @@ def accept_nodes(deployment: Deployment, host: SshHost) -> None:
 def use_cluster(deployment: Deployment, certs: Path) -> None:
     """Write the cluster file, through which scripts and commands find the nodes."""
     addresses = tuple(map(deployment.node_address, deployment.hosts))
-    content = ClusterFile(deployment.cluster_id, addresses, 0, "", str(certs), "up")
+    route = route_through(deployment, deployment.hosts)
+    content = ClusterFile(deployment.cluster_id, addresses, 0, "", str(certs), "up", route)
     write_cluster_file(content, cluster_file_path())

@@ -11,7 +11,6 @@ import inspect
 import json
 import os
 import queue
-import re
 import shlex
 import shutil
 import subprocess
@@ -25,6 +24,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.ssh_setup import agent
 from map_reduce.ssh_setup.hosts import HostError, SshHost
 from map_reduce.ssh_setup.state import Deployment
+from map_reduce.util.ssh import begin_ssh_command, explain_refusal, find_cause
 
 FIRST_REPLY_S_MAX = 90.0
 REPLY_S_MAX = 1800.0
@@ -39,22 +39,7 @@ NO_PYTHON_STATUS = 97
 SSH_FAILED_STATUS = 255
 NO_ANSWER = "no answer"
 
-OPTIONS = (
-    "BatchMode=yes",  # the questions of several hosts would mix on the terminal
-    *("ConnectTimeout=20", "ServerAliveInterval=10", "ServerAliveCountMax=6"),
-    *("ClearAllForwardings=yes", "RemoteCommand=none"),
-)
-
-REFUSALS = {
-    "IDENTIFICATION HAS CHANGED": "a host key has changed; run ssh {name} to see which, find out "
-    "why, and correct known_hosts",
-    "Host key verification failed": "run ssh {name} once, and check and accept its host key",
-    "Permission denied (": "load your key with ssh-add, or install it with ssh-copy-id {name}",
-}
-"""What to do if a server answers but there is no login, by the words in the message of ssh."""
-
-_CONSEQUENCE = re.compile("closed by UNKNOWN|kex_exchange_identification|stdio forwarding failed")
-"""With a jump host, such lines follow the one that tells the cause."""
+OPTIONS = ("ConnectTimeout=20", "ServerAliveInterval=10", "ServerAliveCountMax=6")
 
 
 class HostUnreachableError(HostError):
@@ -79,9 +64,7 @@ def ssh_command(deployment: Deployment, host: SshHost) -> list[str]:
     pythons = ["." + path[1:] if path.startswith("~/") else path for path in pythons]
     command = shlex.join(["/bin/sh", "-c", script, "sh", *pythons])
     return [
-        *deployment.ssh,
-        *(("-F", deployment.ssh_config) if deployment.ssh_config else ()),
-        *(word for option in OPTIONS for word in ("-o", option)),
+        *begin_ssh_command(deployment.ssh, deployment.ssh_config, OPTIONS),
         *("-T", "--", host.name),
         _prepend_init(command) if host.init else command,
     ]
@@ -116,13 +99,11 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
             f"its --init line has failed ({' / '.join(lines[-INIT_LINES_MAX:]) or 'no message'}); "
             "correct it with map-reduce up HOST --init LINE, or remove it with --init ''"
         )
-    causes = [line for line in lines if not _CONSEQUENCE.search(line)]
-    cause = (causes or lines or [f"status {status}"])[-1]
+    cause = find_cause(output, status)
     if status != SSH_FAILED_STATUS:
         return HostError(f"its command has ended ({cause}); check that ssh {name} true works")
-    for words, cure in REFUSALS.items():
-        if words in output:
-            return HostError(f"ssh cannot log in ({cause}); {cure.format(name=name)}")
+    if refusal := explain_refusal(name, output, cause):
+        return HostError(refusal)
     cure = f"check that the host is on, and that ssh {name} works"
     if os.path.isfile(name):
         cure = f"for a file of hosts, write --hosts {name}"

@@ -37,6 +37,7 @@ class Deployment(msgspec.Struct, frozen=True):
         packages: which optional packages of this machine the hosts get.
         requirements: the path of the requirements file on this machine, or "".
         environment: variables for the nodes.
+        needs_tunnel: whether only some of the nodes' ports are open to this machine.
     """
 
     cluster_id: str = msgspec.field(default_factory=lambda: f"up-{secrets.token_hex(4)}")
@@ -52,6 +53,7 @@ class Deployment(msgspec.Struct, frozen=True):
     environment: dict[str, str] = {}
     ssh: tuple[str, ...] = ("ssh",)
     ssh_config: str = ""
+    needs_tunnel: bool = False
 
     @property
     def ports(self) -> tuple[int, int]:

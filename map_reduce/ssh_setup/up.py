@@ -21,6 +21,7 @@ from map_reduce.ssh_setup.membership import accept_nodes, await_health, use_clus
 from map_reduce.ssh_setup.planning import ClosedPort, HostPlan, HostPlatform, NodeSetup
 from map_reduce.ssh_setup.release import HostRelease, build_release
 from map_reduce.ssh_setup.requirements import read_requirements
+from map_reduce.ssh_setup.route import check_forwarding
 from map_reduce.ssh_setup.state import (
     Deployment,
     deployment_folder,
@@ -81,7 +82,7 @@ class Rollout:
         if problems := self._await_health(complete=is_whole):
             return problems
         if is_whole:  # the ring can still expect hosts that were replaced or removed
-            accept_nodes(self._deployment, self._running_hosts()[0])
+            accept_nodes(self._deployment, self._running_hosts())
         count = len(fleet.running)
         self._show(
             f"{count} node{'s are' if count > 1 else ' is'} up, and scripts on this machine use "
@@ -115,16 +116,12 @@ class Rollout:
         """Leave out hosts that this machine or others cannot reach, before they harm the ring."""
         fleet, ports = self._fleet, self._deployment.ports
         closed: list[ClosedPort] = []
+        closed_here: dict[str, list[tuple[str, int, str]]] = {}
 
         def try_from_here(name: str) -> None:
             if name not in fleet.running:
                 fleet.request(name, "listen", ports=ports)
-            for address, port, why in find_closed((fleet.hosts[name].address, p) for p in ports):
-                raise HostError(
-                    f"port {port} of {address} is closed to this machine ({why}); allow the ports "
-                    f"{ports[0]} and {ports[1]} in its firewall, or name another address as in "
-                    f"{name}=ADDRESS; if only a jump host reaches it, run up and your scripts there"
-                )
+            closed_here[name] = find_closed((fleet.hosts[name].address, port) for port in ports)
 
         def try_from_host(name: str) -> None:
             others = {
@@ -141,6 +138,25 @@ class Rollout:
         fleet.for_each(listening, try_from_host)
         for name, text in planning.blame_closed_ports(sorted(closed), fleet.running).items():
             fleet.fail(name, HostError(text))
+        self._choose_way({name: closed_here[name] for name in fleet.usable})
+
+    def _choose_way(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
+        """Go through ssh if ports are closed to this machine, or else leave out their hosts."""
+        fleet, ports = self._fleet, self._deployment.ports
+        count = sum(map(len, closed.values()))
+        if count and (
+            problem := check_forwarding(self._deployment, [fleet.hosts[n] for n in closed])
+        ):
+            count = 0
+            for name in filter(closed.__getitem__, closed):
+                address, port, why = closed[name][0]
+                text = f"port {port} of {address} is closed to this machine ({why})"
+                fleet.fail(name, HostError(f"{text}, and there is no tunnel through {problem}"))
+        if count:
+            self._show("ports of the nodes are closed to this machine, so it goes through ssh")
+        # If all are closed, clients notice it themselves, and also when that changes.
+        is_partly_open = 0 < count < len(closed) * len(ports)
+        self._deployment = msgspec.structs.replace(self._deployment, needs_tunnel=is_partly_open)
 
     def _prepare_all(self, known: set[str]) -> None:
         """Install what is missing, and remember the flags and the hosts that can be used."""

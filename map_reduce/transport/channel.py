@@ -80,6 +80,8 @@ class Channel:
         self._set_options()
 
     def _set_options(self) -> None:
+        if self.sock.family == socket.AF_UNIX:  # to a tunnel
+            return
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 

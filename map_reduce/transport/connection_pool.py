@@ -17,6 +17,8 @@ import socket
 import threading
 import time
 from collections import OrderedDict
+from contextlib import AbstractContextManager, nullcontext
+from typing import Protocol
 
 from Pyro4 import message
 
@@ -89,6 +91,22 @@ class Connection(Channel):
                 return frame
 
 
+class Dialer(Protocol):
+    """Makes the sockets of a pool."""
+
+    def dial(self, address: Address, deadline: float) -> AbstractContextManager[socket.socket]:
+        """Give a socket to the address, which the caller closes. The greeting takes place within
+        the context, so that a dialer can tell why it has failed.
+
+        Raises:
+            NotConnected: the time is up.
+            OSError: there is no connection; ConnectionRefusedError only if nothing listens there.
+        """
+
+    def close(self) -> None:
+        """Free what the dialer holds."""
+
+
 class ConnectionPool:
     """Connections by peer address. Safe to use from many threads."""
 
@@ -98,10 +116,11 @@ class ConnectionPool:
         idle_connections_max: int,
         idle_s_max: float,
         link_speeds: LinkSpeeds,
+        dialer: Dialer | None = None,
     ) -> None:
         self._link_speeds = link_speeds
         self._credentials = credentials
-        self._resolver = Resolver()
+        self._dialer = dialer or DirectDialer()
         self._idle_max = idle_connections_max
         self._idle_s_max = idle_s_max
         self._reset()
@@ -143,7 +162,11 @@ class ConnectionPool:
             ProtocolError: the process that listens there does not use our protocol.
         """
         self._reset_after_fork()
-        connection = Connection(address, _connect(address, self._resolver, deadline))
+        with self._dialer.dial(address, deadline) as sock:
+            return self._greet(Connection(address, sock), plane, deadline)
+
+    def _greet(self, connection: Connection, plane: str, deadline: float) -> Connection:
+        address = connection.address
         try:
             with self._lock:
                 self._busy.add(connection)
@@ -210,6 +233,7 @@ class ConnectionPool:
                 self._idle.popitem()[1].close()
             for connection in self._busy:
                 connection.cut()
+        self._dialer.close()
 
     def _evict_idle(self) -> None:
         expired_before = time.monotonic() - self._idle_s_max
@@ -268,6 +292,22 @@ def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.so
         else:
             return sock
     raise failed or ConnectionRefusedError(f"the name {address.host} has no address")
+
+
+class DirectDialer:
+    """The ``Dialer`` that connects by TCP."""
+
+    def __init__(self) -> None:
+        self._resolver = Resolver()
+
+    def connect(self, address: Address, deadline: float) -> socket.socket:
+        return _connect(address, self._resolver, deadline)
+
+    def dial(self, address: Address, deadline: float) -> AbstractContextManager[socket.socket]:
+        return nullcontext(self.connect(address, deadline))
+
+    def close(self) -> None:
+        """It holds nothing."""
 
 
 class PyroPostedRequest:

@@ -51,6 +51,7 @@ from map_reduce.transport.compression import LinkSpeeds
 from map_reduce.transport.connection_pool import (
     Connection,
     ConnectionPool,
+    Dialer,
     NotConnected,
     PyroPostedRequest,
 )
@@ -88,6 +89,7 @@ class PyroTransport:
         limits: times, and limits per address, of the answering side; by default those of
             ``ConnectionLimits.at`` the address that is listened on.
         packing: whether bulk data is compressed if the network is slow (``compression.py``).
+        dialer: makes the connections to peers, and is closed with the transport; by default TCP.
     """
 
     def __init__(
@@ -101,6 +103,7 @@ class PyroTransport:
         limits: ConnectionLimits | None = None,
         packing: bool = True,
         bulk_port: int = 0,
+        dialer: Dialer | None = None,
     ) -> None:
         self._limits = limits
         self._bulk_port = bulk_port
@@ -108,7 +111,7 @@ class PyroTransport:
         self._credentials = credentials
         self._link_speeds = LinkSpeeds(packing=packing)
         self._pool = ConnectionPool(
-            credentials, idle_connections_max, idle_s_max, self._link_speeds
+            credentials, idle_connections_max, idle_s_max, self._link_speeds, dialer
         )
         self._lock = threading.Lock()
         self._address: Address | None = None

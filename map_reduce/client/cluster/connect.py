@@ -30,7 +30,7 @@ def open_cluster(
     try:
         return connect_to_location(discovered, address, certs, silent_s_max=silent_s_max)
     except NoNodeError as error:
-        if discovered.binding or error.untrusted:
+        if discovered.binding or error.untrusted or error.ssh_problems:
             raise
         raise NoNodeError(
             f"{discovered.source} names a cluster of which no node answers at "

@@ -1,0 +1,241 @@
+"""Keeps one login of the user's ssh open, and has it forward connections to nodes.
+
+    client ── Unix socket ──▶ ssh ══ jump hosts ══▶ sshd of a host ── TCP ──▶ any node
+
+Each port of a node gets a Unix socket when it is first needed (``ssh -O forward``). The sockets are
+in a folder that only this user can enter.
+
+ssh accepts a local connection before it asks the server. If the server cannot connect, ssh writes
+the reason into its log, and then closes the connection. The log does not name the connection.
+
+A shell beside ssh waits for the end of a pipe that only this process holds, and then removes the
+folder and ends ssh. So nothing stays behind, even if this process is killed while the host hangs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import selectors
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+import weakref
+from collections.abc import Sequence
+
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import SshRoute
+from map_reduce.util.ssh import (
+    FORBIDDEN,
+    begin_ssh_command,
+    explain_refusal,
+    find_cause,
+    make_printable,
+)
+
+OPTIONS = (
+    *("ControlMaster=yes", "ControlPersist=no", "ConnectTimeout=10"),
+    *("ServerAliveInterval=2", "ServerAliveCountMax=3"),  # a silent host is left after 8 s
+    "LogLevel=INFO",  # at which failed connections are logged
+    "Compression=no",  # what TLS has encrypted does not shrink
+)
+
+LOGIN_S_MAX = 30.0
+LOGIN_POLL_S = 0.01
+FORWARD_S_MAX = 10.0
+CLOSE_S_MAX = 2.0
+
+PROBE_S_MAX = 2.0
+"""How long a server can take to say that it forbids forwarding."""
+
+LOG_BYTES_MAX = 1 << 16
+
+REFUSED = "Connection refused"
+
+_GUARD = (
+    'folder=$1; shift; exec 3<&0; (read -r _ <&3; rm -rf "$folder"; kill 0) & '
+    'exec "$@" </dev/null 3<&-'
+)
+_FAILURE = re.compile(r"open failed: (.*)")
+_PLAIN_HOST = re.compile(r"[\w.:-]+", re.ASCII)
+_PLAIN_FOLDER = re.compile(r"[\w/.-]{1,55}", re.ASCII)
+"""The path of a socket has at most 104 bytes, and ssh gives ":", "%" and "$" a meaning."""
+
+
+class TunnelError(OSError):
+    """A host does not forward connections. The message says why, and what to do."""
+
+
+class TunnelDeniedError(TunnelError):
+    """The host answers, but refuses the login or the forwarding."""
+
+
+class SshMaster:
+    """The login at one host, which begins at once. Safe to use from many threads.
+
+    Raises:
+        OSError: the process or its folder cannot be made.
+    """
+
+    def __init__(self, route: SshRoute, name: str) -> None:
+        self.name = name
+        self._program = route.ssh
+        self._lock = threading.Lock()
+        self._sockets: dict[Address, str] = {}
+        parent = tempfile.gettempdir()
+        with contextlib.ExitStack() as undo:
+            self._folder = tempfile.mkdtemp(
+                prefix="map-reduce-", dir=parent if _PLAIN_FOLDER.fullmatch(parent) else "/tmp"
+            )
+            undo.callback(shutil.rmtree, self._folder)
+            self._control, self._log = f"{self._folder}/ssh", f"{self._folder}/log"
+            command = begin_ssh_command(route.ssh, route.ssh_config, OPTIONS)
+            command += ["-S", self._control, "-N", "--", name]
+            with open(self._log, "ab") as log:
+                self._process = subprocess.Popen(
+                    ["/bin/sh", "-c", _GUARD, "sh", self._folder, *command],
+                    bufsize=0,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    stderr=log,
+                    start_new_session=True,  # Ctrl-C is for us; and jump hosts ignore BatchMode
+                )
+            undo.pop_all()
+        _MASTERS.add(self)
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+    def await_login(self, nodes: Sequence[Address]) -> None:
+        """Return when the host is ready to forward to such nodes. Raises TunnelError."""
+        until_s = time.monotonic() + LOGIN_S_MAX
+        while not os.path.exists(self._control):
+            if not self.is_running or time.monotonic() > until_s:
+                raise self._explain_end()
+            time.sleep(LOGIN_POLL_S)  # ssh gives no other sign
+        self._probe(nodes, PROBE_S_MAX)
+        self.check_permitted(self.failures_since(0))
+
+    def accepts(self, address: Address, timeout_s: float) -> bool:
+        """Whether a node answers there. Not for several threads at once."""
+        mark = self.mark_log()
+        try:
+            has_ended = self._probe([address], timeout_s)
+        except TunnelError:
+            return False
+        return has_ended and not self.failures_since(mark) and self.is_running
+
+    def _probe(self, nodes: Sequence[Address], timeout_s: float) -> bool:
+        """Send nothing to each, and return whether ssh or a node ends a connection in time."""
+        with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
+            for address in nodes:
+                sock = stack.enter_context(self.connect(address))
+                with contextlib.suppress(OSError):  # it has ended already
+                    sock.shutdown(socket.SHUT_WR)
+                selector.register(sock, selectors.EVENT_READ)
+            return bool(selector.select(timeout_s))
+
+    def connect(self, address: Address) -> socket.socket:
+        """Return a socket whose bytes go to the address, if it accepts them. Raises TunnelError."""
+        path = self._sockets.get(address) or self._forward(address)
+        sock = socket.socket(socket.AF_UNIX)
+        try:
+            sock.settimeout(FORWARD_S_MAX)
+            sock.connect(path)
+        except OSError as error:
+            sock.close()
+            raise self._explain_end() from error
+        return sock
+
+    def _forward(self, address: Address) -> str:
+        if not _PLAIN_HOST.fullmatch(address.host):
+            raise TunnelError(f"ssh cannot forward to a host with the name {address.host!r}")
+        with self._lock:
+            if address not in self._sockets:
+                path = f"{self._folder}/{len(self._sockets)}"
+                command = [*self._program, "-F", os.devnull, "-S", self._control, "-O", "forward"]
+                command += ["-L", f"{path}:[{address.host}]:{address.port}", "--", self.name]
+                try:
+                    subprocess.run(
+                        command,
+                        stdin=subprocess.DEVNULL,
+                        capture_output=True,
+                        timeout=FORWARD_S_MAX,
+                        check=True,
+                        start_new_session=True,
+                    )
+                except subprocess.CalledProcessError as error:
+                    raise self._explain_end(error.stderr.decode(errors="replace")) from error
+                except (OSError, subprocess.TimeoutExpired) as error:
+                    raise self._explain_end() from error
+                self._sockets[address] = path
+            return self._sockets[address]
+
+    def mark_log(self) -> int:
+        """Return the place in the log for :meth:`failures_since`."""
+        try:
+            return os.path.getsize(self._log)
+        except FileNotFoundError:  # closed
+            return 0
+
+    def failures_since(self, mark: int) -> list[str]:
+        """Return why the server has not made connections."""
+        return [reason.strip() for reason in _FAILURE.findall(self._read_log(mark))]
+
+    def check_permitted(self, failures: Sequence[str]) -> None:
+        """Raise TunnelDeniedError if one of the failures is a prohibition."""
+        if any(reason.startswith(FORBIDDEN) for reason in failures):
+            raise TunnelDeniedError(
+                "its ssh server forbids forwarding; allow it (AllowTcpForwarding, "
+                "DisableForwarding and PermitOpen in sshd_config, restrict in authorized_keys), "
+                "or open the nodes' ports to this machine"
+            )
+
+    def _read_log(self, mark: int) -> str:
+        try:
+            with open(self._log, "rb") as log:
+                log.seek(max(mark, os.fstat(log.fileno()).st_size - LOG_BYTES_MAX))
+                return log.read().decode(errors="replace")
+        except FileNotFoundError:  # closed
+            return ""
+
+    def _explain_end(self, cause: str = "no answer") -> TunnelError:
+        status, output = self._process.poll(), self._read_log(0)
+        cause = make_printable(find_cause(cause if status is None else output, status))
+        if refusal := explain_refusal(self.name, output, cause):
+            return TunnelDeniedError(refusal)
+        return TunnelError(f"ssh has failed ({cause}); check that ssh {self.name} works")
+
+    def release(self) -> None:
+        """Close this process's end of the pipe."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+
+    def close(self) -> None:
+        """End ssh, and with it all connections."""
+        self.release()
+        try:
+            self._process.wait(CLOSE_S_MAX)
+        except subprocess.TimeoutExpired:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+
+_MASTERS: weakref.WeakSet[SshMaster] = weakref.WeakSet()
+
+
+def _release_all() -> None:
+    """A child that outlives this process must not keep ssh alive."""
+    for master in _MASTERS:
+        master.release()
+
+
+os.register_at_fork(after_in_child=_release_all)

@@ -1,0 +1,291 @@
+"""Reaches the nodes of a cluster directly if it can, and otherwise through ssh.
+
+A tunnel has one *way* at a time: the direct one, or a login at one host (``ssh_master.py``). If it
+has none, a thread *searches*: it tries the nodes' ports, and a moment later one host after another,
+without waiting for those that are slow. The first success is the new way.
+
+A login is lost when its ssh ends, which it also does if the host is silent. The direct way is lost
+when a connection fails. If only that node was at fault, the search finds the others at once.
+
+Requests wait for a way until their deadline, and then fail as if the node were silent. Only a
+refusal that came over a working way counts as one, since it tells that a node has ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import queue
+import socket
+import ssl
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TypeAlias
+
+from map_reduce.errors import NoNodeError, NotTrusted
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import SshRoute
+from map_reduce.session.ssh_master import REFUSED, SshMaster, TunnelDeniedError, TunnelError
+from map_reduce.transport.channel import ConnectionLost
+from map_reduce.transport.connection_pool import DirectDialer, NotConnected
+from map_reduce.util.ssh import make_printable
+
+log = logging.getLogger(__name__)
+
+Way: TypeAlias = DirectDialer | SshMaster
+
+CONNECT_S_MAX = 3.0
+
+HEAD_START_S = 0.3
+"""How long the nodes' ports are tried alone, so that a direct client starts no ssh."""
+
+NEXT_HOST_S = 2.0
+"""How long a login can take before another begins beside it."""
+
+SEARCH_PAUSE_S = 2.0
+"""The pause after a search that has failed."""
+
+DENIED_PAUSE_S = 60.0
+"""How long a host that has denied a login is left alone: servers ban clients that insist."""
+
+DIRECT_VALID_S = 1.0
+"""For so long after the direct way was found, a failure is the fault of the node."""
+
+NODES_TRIED_MAX, HOSTS_TRIED_MAX, NODES_PROBED_MAX = 16, 8, 3
+"""Limits for one search. The next one goes on with other hosts."""
+
+
+class Tunnel:
+    """A ``Dialer`` for the cluster of these nodes. Safe to use from many threads."""
+
+    def __init__(self, route: SshRoute, nodes: Sequence[Address]) -> None:
+        self._route = route
+        self._nodes = deque(nodes[:NODES_TRIED_MAX], NODES_TRIED_MAX)
+        self._hosts = deque(dict.fromkeys(route.hosts))
+        self._direct = DirectDialer()
+        self._owner_pid = os.getpid()
+        self._changed = threading.Condition()
+        self._way: Way | None = None
+        self._masters: set[SshMaster] = set()  # all that are not closed
+        self._problems: dict[str, str] = {}  # by host
+        self._denied_until_s: dict[str, float] = {}
+        self._found_s = self._failed_s = -math.inf
+        self._is_searching = self._is_closed = False
+
+    def open(self) -> SshMaster | None:
+        """Find the first way, which can take longer than a request; return it unless it is direct.
+
+        Raises:
+            NoNodeError: there is no way.
+        """
+        with self._changed:
+            self._begin_search()
+            self._changed.wait_for(lambda: not self._is_searching)
+            if self._way is not None:
+                return self._way if isinstance(self._way, SshMaster) else None
+            nodes, problems = " or ".join(map(str, self._nodes)), self._describe_problems()
+            error = NoNodeError(f"no node can be reached at {nodes}; through ssh: {problems}")
+            error.ssh_problems, error.untrusted = problems, bool(self._denied_until_s)
+            raise error
+
+    def _describe_problems(self) -> str:
+        """Return why the hosts that were tried do not forward."""
+        names: dict[str, list[str]] = {}
+        with self._changed:
+            for name, problem in sorted(self._problems.items()):
+                names.setdefault(problem, []).append(name)
+        return "; ".join(f"{', '.join(same)}: {problem}" for problem, same in names.items())
+
+    @contextlib.contextmanager
+    def dial(self, address: Address, deadline: float) -> Iterator[socket.socket]:
+        """See ``Dialer``."""
+        way, mark, sock = self._connect(address, deadline)
+        try:
+            yield sock
+        except (ConnectionLost, NotTrusted) as error:
+            if isinstance(way, SshMaster) and _is_an_end(error):
+                raise self._explain_end(way, mark) from error
+            raise
+        with self._changed:
+            if all(node.host != address.host for node in self._nodes):
+                self._nodes.append(address)
+
+    def _connect(self, address: Address, deadline: float) -> tuple[Way, int, socket.socket]:
+        """Return the way, the place in its log before the connection, and the socket."""
+        valid_since_s = time.monotonic() - DIRECT_VALID_S
+        while True:
+            way = self._await_way(deadline)
+            try:
+                if isinstance(way, SshMaster):
+                    return way, way.mark_log(), way.connect(address)
+                return way, 0, way.connect(address, deadline)
+            except OSError as error:
+                if way is self._direct and self._found_s > valid_since_s:
+                    raise
+                self._lose(way, error)
+                if time.monotonic() >= deadline:
+                    raise NotConnected(str(error)) from error
+
+    def _explain_end(self, master: SshMaster, mark: int) -> OSError:
+        """Return the error for a forwarded connection that has ended before the greeting."""
+        failures = master.failures_since(mark)
+        try:
+            master.check_permitted(failures)
+        except TunnelDeniedError as error:
+            self._lose(master, error)
+            return TunnelError(f"{master.name}: {error}")
+        if failures and all(reason.endswith(REFUSED) for reason in failures):
+            return ConnectionRefusedError(REFUSED)
+        if failures:
+            return TunnelError(f"{master.name} does not reach it ({make_printable(failures[-1])})")
+        return ConnectionLost(f"the connection through {master.name} has ended", midway=False)
+
+    def _await_way(self, deadline: float) -> Way:
+        if os.getpid() != self._owner_pid:
+            raise TunnelError("the tunnel belongs to the parent of this process")
+        if isinstance(way := self._way, SshMaster) and not way.is_running:
+            self._lose(way, TunnelError("ssh has ended"))
+        with self._changed:
+            while self._way is None:
+                if self._is_closed:
+                    raise TunnelError("the tunnel was closed")
+                self._begin_search()
+                if (left_s := deadline - time.monotonic()) <= 0:
+                    raise NotConnected(self._describe_problems() or "ssh has not logged in yet")
+                self._changed.wait(left_s)
+            return self._way
+
+    def _lose(self, way: Way, error: OSError) -> None:
+        with self._changed:
+            if self._way is not way:
+                return
+            self._way = None
+            if isinstance(way, SshMaster):
+                log.info("the tunnel through %s is lost: %s", way.name, error)
+                self._note_problem(way.name, error)
+            self._begin_search()
+
+    def _note_problem(self, name: str, error: OSError) -> None:
+        with self._changed:
+            self._problems[name] = str(error)
+            self._hosts.remove(name)
+            self._hosts.append(name)
+            if isinstance(error, TunnelDeniedError):
+                self._denied_until_s[name] = time.monotonic() + DENIED_PAUSE_S
+
+    def _begin_search(self) -> None:
+        if not self._is_searching and not self._is_closed:
+            threading.Thread(target=self._search, name="map_reduce tunnel", daemon=True).start()
+            self._is_searching = True
+
+    def _search(self) -> None:
+        way = None
+        try:
+            self._close_masters(but=None)
+            with self._changed:
+                pause_s = self._failed_s + SEARCH_PAUSE_S - time.monotonic()
+                self._changed.wait_for(lambda: self._is_closed, max(0.0, pause_s))
+            way = self._race()
+            self._close_masters(but=way)
+        except OSError as error:
+            log.info("ssh cannot be started: %s", error)
+        finally:
+            with self._changed:
+                self._way, self._is_searching = None if self._is_closed else way, False
+                if way is None:
+                    self._failed_s = time.monotonic()
+                else:
+                    self._found_s = time.monotonic()
+                    self._problems.clear()
+                self._changed.notify_all()
+        if isinstance(way, SshMaster):
+            log.info("the nodes are reached through ssh to %s", way.name)
+
+    def _race(self) -> Way | None:
+        """Return the way of the first attempt that succeeds."""
+        outcomes: queue.SimpleQueue[Way | None] = queue.SimpleQueue()
+
+        def attempt(find: Callable[[], Way]) -> None:
+            way = None
+            try:
+                way = find()
+            except OSError as error:
+                log.debug("no way to the nodes: %s", error)
+            finally:
+                outcomes.put(way)
+
+        def begin(find: Callable[[], Way]) -> None:
+            threading.Thread(
+                target=attempt, args=[find], name="map_reduce way", daemon=True
+            ).start()
+
+        with self._changed:
+            nodes, now_s = [*self._nodes], time.monotonic()
+            hosts = [name for name in self._hosts if self._denied_until_s.get(name, 0) <= now_s]
+        del hosts[HOSTS_TRIED_MAX:]
+        running, next_s = 0, now_s + HEAD_START_S
+        for address in () if self._route.is_required else nodes:
+            begin(partial(self._try_directly, address))
+            running += 1
+        while (running or hosts) and not self._is_closed:
+            if hosts and (not running or time.monotonic() >= next_s):
+                begin(self._begin_login(hosts.pop(0), nodes[:NODES_PROBED_MAX]))
+                running, next_s = running + 1, time.monotonic() + NEXT_HOST_S
+            with contextlib.suppress(queue.Empty):
+                if way := outcomes.get(
+                    timeout=max(0, next_s - time.monotonic()) if hosts else None
+                ):
+                    return way
+                running -= 1
+        return None
+
+    def _try_directly(self, address: Address) -> Way:
+        self._direct.connect(address, time.monotonic() + CONNECT_S_MAX).close()
+        return self._direct
+
+    def _begin_login(self, name: str, nodes: Sequence[Address]) -> Callable[[], Way]:
+        """Start ssh, and return a function that waits for it."""
+        try:
+            master = SshMaster(self._route, name)
+        except OSError as error:
+            self._note_problem(name, error)
+            raise
+        with self._changed:
+            self._masters.add(master)
+
+        def finish() -> Way:
+            try:
+                master.await_login(nodes)
+            except OSError as error:
+                if master in self._masters:  # else it was only slower than another
+                    self._note_problem(name, error)
+                raise
+            return master
+
+        return finish
+
+    def _close_masters(self, but: Way | None) -> None:
+        with self._changed:
+            needless = {master for master in self._masters if master is not but or self._is_closed}
+            self._masters -= needless
+        for master in needless:
+            master.close()
+
+    def close(self) -> None:
+        """End ssh. In a fork of the process that made the tunnel, do nothing."""
+        if os.getpid() == self._owner_pid:
+            with self._changed:
+                self._is_closed, self._way = True, None
+                self._changed.notify_all()
+            self._close_masters(but=None)
+
+
+def _is_an_end(error: BaseException) -> bool:
+    """Whether a greeting has failed because the connection ended, and not for a certificate."""
+    ends = ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
+    return isinstance(error, ConnectionLost) or isinstance(error.__cause__, ends)
