@@ -42,7 +42,7 @@ from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.roles import WARN_DAYS, Role
 from map_reduce.util import native
-from map_reduce.util.advice import Origin, upgrade_nodes
+from map_reduce.util.advice import ClusterOrigin, upgrade_nodes
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.machine import memory_bytes
 
@@ -208,7 +208,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         yield CheckResult(SMALL_RING_WARNINGS[size], is_note=True)
 
 
-def _check_builds(nodes: Iterable[NodeStatus], origin: Origin) -> Iterator[CheckResult]:
+def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterator[CheckResult]:
     """A client with other code is only a note, because clients are upgraded last."""
     places: dict[str, list[Member]] = {}
     for node in nodes:

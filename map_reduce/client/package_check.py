@@ -108,7 +108,7 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
     return _choose_avoided(lacking, nodes)
 
 
-def _refuse(absent: list[NeededModule], origin: advice.Origin) -> ConfigError:
+def _refuse(absent: list[NeededModule], origin: advice.ClusterOrigin) -> ConfigError:
     packages = dict.fromkeys(need.package for need in absent)
     if "" in packages:
         here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "

@@ -19,7 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import CERTS_VARIABLE
-from map_reduce.util.advice import Origin
+from map_reduce.util.advice import ClusterOrigin
 from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
     FILE_VARIABLE,
@@ -195,7 +195,7 @@ def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
     return None
 
 
-def find_origin(addresses: Iterable[Address]) -> Origin:
+def find_origin(addresses: Iterable[Address]) -> ClusterOrigin:
     """Return how the cluster with one of these nodes was made, as far as the cluster file says."""
     with contextlib.suppress(ConfigError):  # the most general advice serves then
         content = read_cluster_file(cluster_file_path())

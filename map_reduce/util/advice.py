@@ -15,7 +15,7 @@ from typing import Literal, get_args
 
 from map_reduce.util.environment import looks_secret
 
-Origin = Literal["embedded", "local", "up", "manual", "engine"]
+ClusterOrigin = Literal["embedded", "local", "up", "manual", "engine"]
 """How a cluster was made: in the script, by ``map-reduce cluster``, by ``map-reduce up``, by
 ``map-reduce node`` (also in containers), or on the workers of Dask, Ray or Spark."""
 
@@ -26,7 +26,7 @@ UP_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
 
 _RESTART_LOCAL = "run `map-reduce stop`, and then `map-reduce cluster`"
 
-_INSTALL: dict[Origin, str] = {
+_INSTALL: dict[ClusterOrigin, str] = {
     "embedded": "run pip install {0}",
     "local": "run pip install {0} in the environment in which `map-reduce cluster` runs",
     "up": "run `map-reduce up --same-packages`, or list {0} in a file for `map-reduce up "
@@ -35,7 +35,7 @@ _INSTALL: dict[Origin, str] = {
     "engine": "run pip install {0} on every worker of the engine",
 }
 
-_MATCH_PACKAGES: dict[Origin, str] = {
+_MATCH_PACKAGES: dict[ClusterOrigin, str] = {
     "embedded": "install the package in the script's environment",
     "local": f"{_RESTART_LOCAL} in the script's environment",
     "up": "run `map-reduce up --same-packages`, or `map-reduce up --requirements FILE`",
@@ -43,7 +43,7 @@ _MATCH_PACKAGES: dict[Origin, str] = {
     "engine": "install the same versions on every worker of the engine",
 }
 
-_SET_VARIABLE: dict[Origin, str] = {
+_SET_VARIABLE: dict[ClusterOrigin, str] = {
     "embedded": "set {0}",
     "local": "set {0} for `map-reduce cluster`",
     "up": "run `map-reduce up --env {0}`",
@@ -51,7 +51,7 @@ _SET_VARIABLE: dict[Origin, str] = {
     "engine": "set {0} for every worker of the engine",
 }
 
-_UPGRADE: dict[Origin, str] = {
+_UPGRADE: dict[ClusterOrigin, str] = {
     "embedded": "start the script again",
     "local": f"{_RESTART_LOCAL} in this environment",
     "up": "run `map-reduce up`",
@@ -62,30 +62,30 @@ _UPGRADE: dict[Origin, str] = {
 UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
 """How to give this process the version of nodes that are newer."""
 
-_UPGRADE_AT_ONCE: dict[Origin, str] = {
+_UPGRADE_AT_ONCE: dict[ClusterOrigin, str] = {
     **_UPGRADE,
     "up": "run `map-reduce down`, and then `map-reduce up`",
     "manual": "stop all nodes, install this version on them or in their image, and start them",
 }
 
 
-def own_origin() -> Origin:
+def own_origin() -> ClusterOrigin:
     """Return the origin of the cluster for which this process works; "embedded" in a script."""
-    default: Origin = "up" if UP_VARIABLE in os.environ else "embedded"
+    default: ClusterOrigin = "up" if UP_VARIABLE in os.environ else "embedded"
     return parse_origin(os.environ.get(ORIGIN_VARIABLE, ""), default)
 
 
-def parse_origin(text: str, default: Origin) -> Origin:
+def parse_origin(text: str, default: ClusterOrigin) -> ClusterOrigin:
     """Return the origin of this name. Nodes of other versions can send none, or an unknown one."""
-    return next((origin for origin in get_args(Origin) if origin == text), default)
+    return next((origin for origin in get_args(ClusterOrigin) if origin == text), default)
 
 
-def install(*packages: str, origin: Origin | None = None) -> str:
+def install(*packages: str, origin: ClusterOrigin | None = None) -> str:
     """Say how to install packages for the nodes; without an origin, for this process."""
     return _INSTALL[origin or own_origin()].format(" ".join(packages))
 
 
-def match_packages(origin: Origin) -> str:
+def match_packages(origin: ClusterOrigin) -> str:
     """Say how to give the nodes the packages of the script, in the same versions."""
     return _MATCH_PACKAGES[origin]
 
@@ -99,7 +99,7 @@ def set_variable(name: str) -> str:
     return advice
 
 
-def upgrade_nodes(origin: Origin, *, at_once: bool = False) -> str:
+def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
     """Say how to give the nodes the version of this process.
 
     Args:

@@ -27,7 +27,7 @@ def test_only_a_secret_name_has_to_be_listed(monkeypatch):
     assert "MR_WORKER_VARIABLES" in advice.set_variable("HF_TOKEN")
 
 
-@pytest.mark.parametrize("origin", get_args(advice.Origin))
+@pytest.mark.parametrize("origin", get_args(advice.ClusterOrigin))
 def test_only_a_cluster_of_up_is_told_to_run_up(origin, monkeypatch):
     monkeypatch.setenv(advice.ORIGIN_VARIABLE, origin)
     texts = (

@@ -90,7 +90,7 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
     return EnvironmentDifferences(len(nodes), versions, missing, silent, cure)
 
 
-def read_origin(answers: Mapping[Member, NodePackages]) -> advice.Origin:
+def read_origin(answers: Mapping[Member, NodePackages]) -> advice.ClusterOrigin:
     """Return how the cluster of these nodes was made. Older nodes do not say it."""
     named = next((answer.origin for answer in answers.values() if answer.origin), "")
     return advice.parse_origin(named, find_origin(member.address for member in answers))
