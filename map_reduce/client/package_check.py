@@ -95,7 +95,8 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
     if not asked:
         return frozenset()
     request = GetPackages(needed=tuple(asked), script_path=tuple(import_path()))
-    answers = ask_for_packages(session, members, request)
+    answering = [member for member in members if not session.peers.is_silent(member.address)]
+    answers = ask_for_packages(session, answering, request)
     nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
     lacking = {name: {at for at in nodes if name in nodes[at].absent} for name in asked}
     if nodes and len(answers) == len(members):
@@ -112,7 +113,10 @@ def _refuse(absent: list[NeededModule], origin: advice.ClusterOrigin) -> ConfigE
     packages = dict.fromkeys(need.package for need in absent)
     if "" in packages:
         here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
-        cure = here + advice.match_packages(origin)
+        cure = (
+            f"{here}{advice.match_packages(origin)}. If the job itself makes the module "
+            'importable, as through sys.path, pass Options(on_package_mismatch="ignore")'
+        )
     else:
         cure = advice.install(*packages, origin=origin)
     reasons = ", and ".join(f"{need.module}, which it needs {need.purpose}" for need in absent)

@@ -19,6 +19,7 @@ from store_servers import nothing_kept, web_server
 
 from map_reduce import Excel, Files, Options, Parquet, ServerInterface, reducers
 from map_reduce.client import package_check
+from map_reduce.client.needed_modules import NeededModule
 from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.pickling import process_settings
 from map_reduce.session import node_process
@@ -159,6 +160,34 @@ def test_an_import_that_every_call_runs_is_refused(server, refused):
     refused(lambda note: list(server.map(late, [1])), *texts)
     ignoring = server.read([], options=Options(on_package_mismatch="ignore"))
     assert ignoring.flat_map(late).collect() == []
+
+
+def test_a_module_that_an_earlier_step_provides_needs_the_option_that_the_error_names(server):
+    folder = Path("plugins").absolute()
+    folder.mkdir()
+    (folder / "provided.py").write_text("VALUE = 7")
+
+    def use(item):
+        import provided
+
+        return provided.VALUE
+
+    def run(options):
+        rows = server.read([str(folder)], options=options)
+        return rows.map(lambda path: sys.path.append(path)).map(use).collect()
+
+    with pytest.raises(ConfigError, match=r'no node has provided.*on_package_mismatch="ignore"'):
+        run(Options())
+    assert run(Options(on_package_mismatch="ignore")) == [7]
+
+
+def test_a_silent_node_is_not_waited_for(server, monkeypatch):
+    session, needs = server._session, [NeededModule("lz4", "lz4", "for a test")]
+    session.members()
+    with pytest.raises(ConfigError, match="no node has lz4"):
+        package_check.require_modules(session, needs)
+    monkeypatch.setattr(type(session.peers), "is_silent", lambda peers, address: True)
+    assert package_check.require_modules(session, needs) == frozenset()
 
 
 def test_an_import_that_can_be_done_without_is_no_reason(server):
