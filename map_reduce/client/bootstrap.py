@@ -45,7 +45,7 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
                 _warn_of_unused_cluster(str(error))
             else:
                 ignored = f"; {found.source} names a cluster, but none of its nodes answers"
-                ignored += f" ({error})" if error.untrusted else ""
+                ignored += f" ({error})" if error.untrusted or error.ssh_problems else ""
         else:
             if session.python == PYTHON:
                 return session, f"using the cluster at {found.addresses[0]} ({found.source})"

@@ -1,0 +1,29 @@
+"""A script whose cluster is reached neither directly nor through ssh."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from map_reduce.cli.entry_point import main
+from map_reduce.client.server_interface import ServerInterface
+from map_reduce.server.discovery import ClusterFile, SshRoute, write_cluster_file
+from map_reduce.util.user_folders import FILE_VARIABLE
+
+
+def test_the_notice_says_why_ssh_has_failed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certs, path = tmp_path / "certs", tmp_path / "cluster.json"
+    assert main(["certs", "init", "--folder", str(certs)]) == 0
+    assert main(["certs", "issue", "--client", "alice", "--folder", str(certs)]) == 0
+    ssh = "/bin/sh", "-c", "echo Network is unreachable >&2; exit 255"
+    route = SshRoute(("a",), ssh, is_required=True)
+    content = ClusterFile("up-1", ("127.0.0.1:9000",), 0, "", str(certs / "alice"), "up", route)
+    write_cluster_file(content, path)
+    monkeypatch.setenv(FILE_VARIABLE, str(path))
+    ServerInterface(slots=1).close()
+    notice = capsys.readouterr().err
+    assert "runs its own node" in notice
+    assert "a: ssh has failed (Network is unreachable)" in notice
