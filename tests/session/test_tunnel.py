@@ -1,0 +1,203 @@
+"""How a tunnel chooses its way, and what its failures look like, with a stand-in for ssh.
+
+``ssh_setup/test_tunnel_over_ssh.py`` has real ssh servers.
+"""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import forwarding_ssh
+import pytest
+from certificate_folders import FOREIGN_AUTHORITY, make_folder
+from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST
+from waiting import eventually
+
+from map_reduce.errors import NoNodeError, NotListening, NotTrusted, Unreachable
+from map_reduce.messages import Done
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import ClusterFile, SshRoute, find_cluster, write_cluster_file
+from map_reduce.session import tunnel as tunnel_module
+from map_reduce.session.tunnel import Tunnel
+from map_reduce.transport.connection_pool import DirectDialer
+from map_reduce.transport.credentials import Certificates
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.transport.roles import Role
+
+
+class Site:
+    """A node, and clients that reach it through hosts."""
+
+    def __init__(self, folder, stack):
+        self.folder, self.stack = folder, stack
+        (folder / "logins").touch()
+        self.ssh = (sys.executable, "-IS", forwarding_ssh.__file__, str(folder / "logins"))
+        self.node = self.serve("node")
+
+    def serve(self, name, **certificate):
+        server = PyroTransport(Certificates(make_folder(self.folder / name, **certificate)))
+        self.stack.callback(server.close)
+        address = server.listen(Address("127.0.0.1", 0))
+        server.serve(lambda request: Done())
+        return address
+
+    def reserve_port(self):
+        """Return an address that refuses connections."""
+        sock = self.stack.enter_context(socket.socket())
+        sock.bind(("127.0.0.1", 0))
+        return Address(*sock.getsockname())
+
+    def connect(self, *hosts, is_required=True):
+        self.tunnel = Tunnel(SshRoute(hosts, self.ssh, "", is_required), [self.node])
+        certificates = Certificates(make_folder(self.folder / "bob", Role.CLIENT))
+        client = PyroTransport(certificates, dialer=self.tunnel)
+        self.stack.callback(client.close)
+        self.tunnel.open()
+        return client
+
+    def logins(self):
+        lines = (self.folder / "logins").read_text().splitlines()
+        return [(host, int(pid)) for host, pid in map(str.split, lines)]
+
+    def hosts(self):
+        return [host for host, _ in self.logins()]
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.setattr(tunnel_module, "HEAD_START_S", PATIENCE_S)
+    monkeypatch.setattr(tunnel_module, "NEXT_HOST_S", PATIENCE_S)
+    monkeypatch.setattr(tunnel_module, "DIRECT_VALID_S", 0.0)
+    monkeypatch.setattr(tunnel_module, "SEARCH_PAUSE_S", 0.01)
+    with contextlib.ExitStack() as stack:
+        yield Site(tmp_path, stack)
+
+
+def reject_direct_connections(monkeypatch):
+    def reject(*_):
+        raise ConnectionRefusedError("by a firewall")
+
+    monkeypatch.setattr(DirectDialer, "connect", reject)
+
+
+def is_running(pid):
+    state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, check=False)
+    return state.stdout.strip()[:1] not in (b"", b"Z")
+
+
+def test_open_ports_need_no_ssh_even_if_a_node_has_ended(site):
+    client = site.connect("a", is_required=False)
+    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    with pytest.raises(NotListening):
+        client.call(site.reserve_port(), PING_REQUEST, PATIENCE_S)
+    assert site.hosts() == []
+
+
+def test_one_login_serves_both_ports_after_the_network_has_changed(site, monkeypatch):
+    client = site.connect("a", "b", is_required=False)
+    reject_direct_connections(monkeypatch)
+    for request in (PING_REQUEST, PIECE_REQUEST):
+        assert client.call(site.node, request, PATIENCE_S) == Done()
+    assert site.hosts() == ["a"]
+
+
+def test_a_firewall_does_not_look_like_an_ended_node_if_ssh_fails(site, monkeypatch):
+    client = site.connect("locked", "off", is_required=False)
+    reject_direct_connections(monkeypatch)
+
+    def has_tried_twice():
+        with pytest.raises(Unreachable) as caught:
+            client.call(site.node, PING_REQUEST, 0.1)
+        assert type(caught.value) is Unreachable
+        return site.hosts().count("off") >= 2
+
+    eventually(has_tried_twice, PATIENCE_S)
+    assert site.hosts().count("locked") == 1  # a server bans clients that insist
+
+
+def test_hosts_that_fail_are_passed_over(site):
+    client = site.connect("off", "locked", "strict", "a", "b")
+    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
+
+
+def test_a_login_that_hangs_is_overtaken_and_ended(site, monkeypatch):
+    monkeypatch.setattr(tunnel_module, "NEXT_HOST_S", 0.1)
+    site.connect("frozen", "a")
+    assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
+
+
+def test_another_host_is_used_if_ssh_ends(site):
+    client = site.connect("a", "b")
+    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    ((_, pid),) = site.logins()
+    os.kill(pid, signal.SIGKILL)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    assert site.hosts() == ["a", "b"]
+
+
+def test_a_refusal_and_a_foreign_certificate_are_seen_through_ssh(site):
+    client = site.connect("a")
+    with pytest.raises(NotListening):
+        client.call(site.reserve_port(), PING_REQUEST, PATIENCE_S)
+    with pytest.raises(NotTrusted):
+        client.call(site.serve("other", authority=FOREIGN_AUTHORITY), PING_REQUEST, PATIENCE_S)
+
+
+def test_a_node_that_the_host_does_not_reach_has_not_refused(site):
+    with pytest.raises(Unreachable, match=r"apart does not reach it .*No route") as caught:
+        site.connect("apart").call(site.node, PING_REQUEST, PATIENCE_S)
+    assert type(caught.value) is Unreachable
+
+
+@pytest.mark.parametrize(
+    ("host", "words", "has_answered"),
+    [
+        ("strict", "strict: its ssh server forbids forwarding", True),
+        ("locked", "ssh-copy-id locked", True),
+        ("off", "No route to host", False),
+    ],
+)
+def test_the_error_says_why_there_is_no_tunnel(site, host, words, has_answered):
+    with pytest.raises(NoNodeError, match=words) as caught:
+        site.connect(host)
+    assert caught.value.untrusted == has_answered
+
+
+KILLED_SCRIPT = """
+import os, sys
+from map_reduce.server.discovery import SshRoute
+from map_reduce.session.ssh_master import SshMaster
+
+master = SshMaster(SshRoute(("frozen",), tuple(sys.argv[1:])), "frozen")
+if os.fork():
+    print(master._folder, flush=True)
+sys.stdin.read()
+"""
+
+
+def test_a_killed_script_leaves_nothing_even_if_its_child_lives_on(site):
+    command = [sys.executable, "-c", KILLED_SCRIPT, *site.ssh]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:
+        folder = Path(script.stdout.readline().decode().strip())
+        ((_, pid),) = eventually(site.logins, PATIENCE_S)
+        assert folder.stat().st_mode & 0o777 == 0o700
+        script.kill()
+        eventually(lambda: not is_running(pid), PATIENCE_S)
+        assert not folder.exists()
+        script.communicate()
+
+
+@pytest.mark.parametrize("variables", [{}, {"MR_CERTS_FOLDER": "/certs"}])
+def test_a_known_address_has_the_route_of_the_cluster_file(tmp_path, variables):
+    route, path = SshRoute(("a",)), tmp_path / "cluster.json"
+    write_cluster_file(ClusterFile("c", ("127.0.0.1:9000",), 0, route=route), path)
+    environ = {"MAP_REDUCE_CLUSTER_FILE": str(path), **variables}
+    assert find_cluster(None, environ).route == route
+    assert find_cluster("127.0.0.1:9000", environ).route == route
+    assert find_cluster("127.0.0.1:9100", environ).route is None
