@@ -5,7 +5,7 @@
 ``map-reduce up`` makes two clusters on the same three hosts, with a worker on each host. The laptop
 reaches one of them directly. While it uses the other, a firewall lets it reach only port 22 of a
 jump host, so ssh encrypts everything twice more. The input is a file of text on the laptop, which
-the hosts do not see. The links have no limit and no delay, and the hosts' homes are in memory.
+the hosts do not see. The links have no limit and no delay, and all homes are in memory.
 
 The time is that of the whole script, with the login. Everything exists only in namespaces of this
 program. It needs root, OpenSSH's server and iproute2.
@@ -20,6 +20,7 @@ import json
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -84,11 +85,12 @@ def compare(folder: Path, megabytes: float, rounds: int) -> dict[str, measure.Ti
 
         @contextlib.contextmanager
         def network_of(way: str, _: object = None) -> Iterator[None]:
-            before = count_bytes(laptop)
+            before, started_s = count_bytes(laptop), time.monotonic()
             with firewall(hosts, laptop.address) if way == "tunnel" else contextlib.nullcontext():
                 yield
             megabytes = (count_bytes(laptop) - before) / 1e6
-            print(f"    {megabytes:.0f} MB have passed the laptop's link", file=sys.stderr)
+            took_s = time.monotonic() - started_s
+            print(f"    {took_s:.1f} s, {megabytes:.0f} MB on the laptop's link", file=sys.stderr)
 
         for way, port in PORTS.items():
             (folder / way).mkdir()
@@ -126,7 +128,7 @@ def main() -> None:
         command = (*APART, "bash", "-c", FIRST_PROCESS, "tunnel", sys.executable, *sys.argv)
         os.execvpe(command[0], command, {**os.environ, "PATH": path, "MAP_REDUCE_TEST_APART": "1"})
     print(measure.describe_machine())
-    with tempfile.TemporaryDirectory(prefix="tunnel-") as folder:
+    with tempfile.TemporaryDirectory(dir="/run") as folder:  # it ends with the namespaces
         timings = compare(Path(folder), options.megabytes, options.rounds)
     if failures := [f"{name}: {each.failure}" for name, each in timings.items() if each.failure]:
         sys.exit("\n".join(failures))
