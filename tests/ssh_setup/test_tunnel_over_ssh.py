@@ -323,6 +323,31 @@ def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, r
         laptop.change_network("link", "set", "up")
 
 
+def test_a_script_changes_to_ssh_when_the_ports_close(laptop):
+    closed, trusted = f"{LAPTOP_ADDRESSES[0]}/24", f"{SUBNET}.201/24"
+    laptop.change_network("address", "delete", closed)
+    laptop.change_network("address", "add", trusted)
+    try:
+        run = WaitingRun(laptop)
+        eventually(lambda: [*list_processes(laptop.namespace)] == [run.script.pid], WAIT_S)
+    finally:
+        laptop.change_network("address", "delete", trusted)
+        laptop.change_network("address", "add", closed)
+    with run.script:
+        run.check_answer()
+
+
+def test_a_second_machine_goes_through_a_host_without_a_node(laptop, tmp_path):
+    certs = laptop.folder / ".local/state/map-reduce/deployment/certs"
+    laptop.run("certs", "issue", "--client=bob", f"--folder={certs}")
+    bob = User(laptop.namespace, tmp_path)
+    use = ["use", f"{laptop.nodes[0].address}:9000", f"--certs={certs}/bob"]
+    use += [f"--ssh-config={SSH_CONFIG}", "--through=strict"]
+    assert "strict: its ssh server forbids forwarding" in bob.run(*use, status=1)
+    assert "3 nodes" in bob.run(*use, f"--through={JUMP_HOST}")
+    assert len(json.loads(bob.run("status", "--json"))["nodes"]) == 3
+
+
 def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
     laptop.has_cluster = False
     (host,) = laptop.await_tunnel().values()
@@ -330,6 +355,25 @@ def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
     run.check_answer()
     assert str({KEY: 30}) in laptop.run_python(laptop.write("key.py", KEY_JOB))
     assert not laptop.list_own_jobs()
+
+
+def test_the_answer_is_right_when_the_host_of_the_tunnel_hangs(laptop, run):
+    laptop.has_cluster = False
+    (host,) = laptop.await_tunnel().values()
+    try:
+        for pid in list_processes(host.namespace):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+        run.check_answer()
+    finally:
+        host.kill()
+
+
+def test_down_removes_a_host_and_waits_for_the_others(laptop):
+    laptop.has_cluster = False
+    laptop.run("down", NODES[0])
+    assert len(json.loads(laptop.run("status", "--json"))["nodes"]) == 2
+    laptop.run("ring")
 
 
 @pytest.mark.parametrize("host", ["strict", "inner"])
