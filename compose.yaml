@@ -10,7 +10,7 @@
 # The service `certificates` makes certificates at the first start, for the addresses that Docker gives
 # to this network, and renews them a month before they end. They stay in the volumes `authority` (the
 # key that can make more, which no node sees), `node-certs` and `client-certs`. Several machines:
-# docs/deploy.md.
+# docs/operating/setting-up.md.
 x-node: &image
   image: ${MR_IMAGE:-map-reduce}
   build:
@@ -63,7 +63,7 @@ services:
       MR_HOST: auto
       MR_CLUSTER_ID: compose
       MR_LOG_LEVEL: INFO
-      MR_METRICS_ADDRESS: ${MR_METRICS_ADDRESS:-} # docs/metrics.md
+      MR_METRICS_ADDRESS: ${MR_METRICS_ADDRESS:-} # docs/operating/metrics.md
     volumes: ["node-certs:/certs:ro"]
     networks: [ring]
     depends_on:

@@ -1,11 +1,12 @@
 """The site: Sphinx makes it from the pages as they stand. ``scripts/docs`` builds it.
 
 The source folder is the clone's own, so that links between pages are the same here and on the site.
-The README is its first page, and the tables there are its contents.
+The README is its first page, and the lists of ``docs/README.md`` are its contents.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shutil
 from pathlib import Path
@@ -24,7 +25,7 @@ include_patterns = [
         "*.md",
         "docs/*.md",
         "docs/*/*.md",
-        "docs/tutorial.ipynb",
+        "docs/start/notebook.ipynb",
         "tests/README.md",
         "benchmarks/README.md",
     ),
@@ -49,25 +50,26 @@ html_title = f"map-reduce {release}"
 html_copy_source = False
 html_show_sourcelink = False
 
-CONTENTS = {
-    "README": re.compile(
-        r"^\| (For \w+|Measurements) \| \|\n\| --- \| --- \|\n((?:\|.*\n)+)", re.M
-    ),
-    "docs/decisions/README": re.compile(
-        r"^\| \| (decision) \|\n\| --- \| --- \|\n((?:\|.*\n)+)", re.M
-    ),
-}
-"""The tables whose links are a page's contents: their title, and their rows."""
+PAGE_LINK = re.compile(r"\]\(([^)#]+)\.(?:md|ipynb)\)")
+
+
+def list_pages(folder: str, text: str, caption: str = "") -> str:
+    """Return a hidden table of contents with the pages that a text in this folder links to."""
+    pages = (posixpath.normpath(f"/{folder}/{name}") for name in PAGE_LINK.findall(text))
+    options = f":hidden:\n:caption: {caption}" if caption else ":hidden:"
+    return "\n".join(["", "```{toctree}", options, "", *dict.fromkeys(pages), "```", ""])
 
 
 def add_contents(app: Any, page: str, source: list[str]) -> None:
-    """Give Sphinx the order of pages, which readers of the Markdown have as tables."""
-    for title, rows in CONTENTS[page].findall(source[0]) if page in CONTENTS else ():
-        below = Path(page).parent
-        pages = [str(below / name) for name in re.findall(r"\]\(([^)#]+)\.(?:md|ipynb)\)", rows)]
-        entries = "\n".join(f"/{name}" for name in pages)
-        caption = "" if title == "decision" else f":caption: {title}\n"
-        source[0] += f"\n```{{toctree}}\n:hidden:\n{caption}\n{entries}\n```\n"
+    """Give Sphinx the sections and the order of pages, which readers of the Markdown have too."""
+    if page == "README":
+        index = Path(app.srcdir, "docs/README.md").read_text(encoding="utf-8")
+        source[0] += list_pages("docs", "[](README.md)")
+        for section in re.split(r"^## ", index, flags=re.M)[1:]:
+            source[0] += list_pages("docs", section, caption=section.partition("\n")[0])
+    elif page == "docs/decisions/README":
+        rows = re.findall(r"^\|.*", source[0], re.M)
+        source[0] += list_pages("docs/decisions", "\n".join(rows))
 
 
 def add_index(app: Any, error: Exception | None) -> None:

@@ -12,7 +12,7 @@
 ...     return [(word, int(count))]
 
 A job's counters are exact: they add up the attempts whose outputs count, each once, even if tasks
-ran again (see ``docs/tasks.md``). Outside a task, counting does nothing. To see what a function
+ran again (see ``docs/reference/options.md``). Outside a task, counting does nothing. To see what a function
 counts, for example in a test:
 
 >>> with counting() as counted:

@@ -85,7 +85,7 @@ class Skip(msgspec.Struct, frozen=True):
 
 
 class Cache(msgspec.Struct, frozen=True, kw_only=True):
-    """Use the cache, and declare what the library cannot see (``docs/cache.md``).
+    """Use the cache, and declare what the library cannot see (``docs/reference/cache.md``).
 
     Args:
         files: files, folders or patterns that the functions read. If their content changes,
@@ -116,7 +116,7 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Settings for the tasks of a job. ``docs/tasks.md`` has a table.
+    """Settings for the tasks of a job. ``docs/reference/options.md`` has a table.
 
     Args:
         on_bad_record: "fail", the default; or how many bad records can be left out of the result:
@@ -133,20 +133,20 @@ class Options(msgspec.Struct, frozen=True):
         profile: whether to measure which of your functions take the time;
             :meth:`JobHandle.explain` shows it.
         cache: True or a :class:`Cache`: store the outputs of ``map``, and map only what earlier
-            runs have not (``docs/cache.md``).
-        concurrency: the most calls of ``map`` in flight, in the whole job (``docs/calls.md``).
+            runs have not (``docs/reference/cache.md``).
+        concurrency: the most calls of ``map`` in flight, in the whole job (``docs/reference/calls.md``).
         rate: the most calls of ``map`` in a time, in the whole job, such as "600/min".
         retry: when to call ``map`` again for a record: a :class:`Retry`, or its ``attempts``.
         workers_per_node: the job has at most this many worker processes on each node, for example
-            because each holds a large model (``docs/models.md``).
+            because each holds a large model (``docs/guides/run-a-model.md``).
         gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
             on nodes that have them.
         on_package_mismatch: what happens if a node lacks a package that the job uses, or has
             another version: "warn", the default; "fail", before anything runs; or "ignore". A job
-            that certainly needs a package which no node has is refused (``docs/functions.md``).
+            that certainly needs a package which no node has is refused (``docs/reference/what-workers-see.md``).
         seed: a whole number. Each item and key then gets random numbers of its own, which are the
-            same in every run and on any cluster (``docs/functions.md``).
-        calls_max: the most calls of ``map`` in the job, with retries (``docs/calls.md``).
+            same in every run and on any cluster (``docs/reference/what-workers-see.md``).
+        calls_max: the most calls of ``map`` in the job, with retries (``docs/reference/calls.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -290,7 +290,7 @@ class Job(msgspec.Struct, frozen=True):
             ``reduce`` returns.
         name: a name for people, shown in status and progress.
         options: settings for its tasks.
-        sort: give the results in the order of their keys (``docs/output.md``).
+        sort: give the results in the order of their keys (``docs/reference/saved-files.md``).
         sort_values: give reduce the values of each key in order: True, or a function like ``key``
             of :func:`sorted`.
         save_as: let the nodes write the files for :meth:`JobHandle.save`, as "jsonl", "text",

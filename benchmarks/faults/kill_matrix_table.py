@@ -48,7 +48,7 @@ def done(rows: Iterable[Row]) -> dict[tuple[str, str], int]:
 
 
 def table(rows: Sequence[Row], victims: Sequence[str], moments: Sequence[str]) -> str:
-    """Return the table for docs/reliability.md."""
+    """Return the table for docs/operating/reliability.md."""
     lines = ["| victim | " + " | ".join(moments) + " |", "|---" * (len(moments) + 1) + "|"]
     for victim in victims:
         cells = []

@@ -1,4 +1,4 @@
-"""Keeps the cache of a script's own node in a folder of its user (``docs/design/cache.md``).
+"""Keeps the cache of a script's own node in a folder of its user (``docs/internals/cache.md``).
 
     entries-1/keys/KEY/NAME   an entry; the time of the folder KEY is that of its last use
     entries-1/new/            entries that are being written, each locked by its writer

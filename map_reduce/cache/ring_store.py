@@ -1,4 +1,4 @@
-"""Keeps the cache of a ring in its blocks (``docs/design/cache.md``).
+"""Keeps the cache of a ring in its blocks (``docs/internals/cache.md``).
 
 Entries are stored in *groups*, whose ids take the place of a job's id in the names of blocks. So
 they outlast their job, and a group is deleted like a job. Its id can never be used again then, so

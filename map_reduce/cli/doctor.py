@@ -96,7 +96,9 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
         config = NodeConfig.from_environment()
     except ConfigError as error:
         yield CheckResult(
-            str(error), EXIT_USAGE, "correct the variable; docs/settings.md lists all settings"
+            str(error),
+            EXIT_USAGE,
+            "correct the variable; docs/operating/settings.md lists all settings",
         )
         return
     yield from _check_spelling(os.environ)

@@ -1,4 +1,4 @@
-"""Messages about the blocks that hold the cache of a ring (``docs/design/cache.md``).
+"""Messages about the blocks that hold the cache of a ring (``docs/internals/cache.md``).
 
 A long answer comes in pages: if it has ``more``, ask again, and ``skip`` the rows that have come.
 """

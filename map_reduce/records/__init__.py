@@ -1,7 +1,7 @@
 """Keeps records: small mutable values, each decided by a majority of its own members.
 
 Records are CASPaxos registers that keep their configuration inside the value; see
-``docs/design/records.md`` for the guarantees and the reasons. Read in this order::
+``docs/internals/records.md`` for the guarantees and the reasons. Read in this order::
 
     record.py         how a record is named and created
     paxos.py          the acceptor and the proposer; quorums.py counts majorities

@@ -37,7 +37,7 @@ change takes two phases::
        ◀── RecordAccepted ────
 
 A state is **committed** at b once a majority of each of its configurations has accepted it at b.
-The simulator finds a failure if any of these rules is removed (``docs/design/records.md`` has the
+The simulator finds a failure if any of these rules is removed (``docs/internals/records.md`` has the
 examples and the argument):
 
 1. **Each phase needs a majority of each configuration of the state read, and of the state to be

@@ -17,7 +17,7 @@ Any process that has ``birth.encode()`` and the id can do the same (``Birth.deco
 over and write by the changes of ``records/lease.py``: for example,
 ``records.change(record, fenced(epoch, payload))``. After :class:`Undecided`, read the record.
 
-``docs/design/records.md`` has the guarantees. In short: always linearizable, and available if a
+``docs/internals/records.md`` has the guarantees. In short: always linearizable, and available if a
 majority of the record's members can be reached. A node answers others by :meth:`Records.handle`.
 
 Each step of a procedure runs under one lock, which is never held while replicas are asked. All

@@ -2,7 +2,7 @@
 
 Nodes are killed, paused, restarted with and without their blocks, added and stopped, as the
 cluster's seed decides, while a client stores blocks. The faults stay within the limits of
-docs/design/blocks.md: before a third node loses its blocks, the missing copies are made again.
+docs/internals/blocks.md: before a third node loses its blocks, the missing copies are made again.
 Afterwards, when all nodes run again:
 
 - the ring is ideal (R1 to R5 of ``ring/invariants.py``, all lists and predecessors);

@@ -87,7 +87,7 @@ class ChaosCluster:
         seed: decides what the random methods do; None draws one. Error messages contain it.
         slots: worker processes of each node.
         keep_data: give each node a data folder, so that it keeps its data over a restart.
-        settings: ``MR_…`` environment variables of the nodes, as in docs/settings.md.
+        settings: ``MR_…`` environment variables of the nodes, as in docs/operating/settings.md.
 
     The nodes' log is at :attr:`log_path`. All nodes end when this is closed, or when this process
     dies.

@@ -1,4 +1,4 @@
-"""Each one-liner of docs/shell.md gives the rows of its twin in awk or SQL."""
+"""Each one-liner of docs/guides/shell-one-liners.md gives the rows of its twin in awk or SQL."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
-PAGE = (ROOT / "docs" / "shell.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/guides/shell-one-liners.md").read_text(encoding="utf-8")
 TWINS = re.findall(r"^\*\*(\d+)\..*\n\n    map-reduce run (.*)\n    (.*)$", PAGE, re.MULTILINE)
 
 

@@ -86,5 +86,5 @@ def test_a_repeated_name_is_changed_as_in_a_job(shell):
 
 def test_messages_and_the_manual_know_every_format():
     assert {*get_args(get_type_hints(OutputPart)["form"])} == {"", *TASK_FORMATS}
-    manual = (Path(__file__).parents[2] / "docs" / "output.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/reference/saved-files.md").read_text()
     assert [name for name in FORMATS if f"\n| `{name}`" not in manual] == []

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import argparse
-import gzip
 import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import textwrap
 from itertools import takewhile
 from pathlib import Path
 
-import pyarrow
 import pytest
-from pyarrow import parquet
 
 from map_reduce import errors
 from map_reduce.cli.parser import build_parser
@@ -36,13 +34,16 @@ PAGES = sorted(
 )
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 
-FOR_USERS = (
-    *("README", "docs/input", "docs/output", "docs/functions", "docs/tasks", "docs/errors"),
-    *("docs/reducers", "docs/datasets", "docs/limits", "docs/mrjob", "docs/engines"),
-    *("docs/pipelines", "docs/tables", "docs/cache", "docs/calls", "docs/items"),
-)
-"""Their examples run, page by page, each page as one script. Those of ``docs/testing`` are tests
-themselves: see ``tests/testing/test_testing_kit.py``."""
+SECTIONS = ("start", "guides", "reference", "operating", "internals")
+GUIDES = sorted((DOCS / "guides").glob("*.md"))
+FOR_USERS = [
+    ROOT / "README.md",
+    *(page for name in SECTIONS[:3] for page in sorted((DOCS / name).glob("*.md"))),
+]
+"""Their examples run, page by page, each page as one script."""
+
+TESTED_ELSEWHERE = {"shell-one-liners", "test-your-program"}
+"""By ``tests/cli/test_one_liners.py`` and ``tests/testing/test_testing_kit.py``."""
 
 LINK = re.compile(r"\]\((?![a-z]+:)([^)\s#]*)(#[^)\s]*)?\)")
 PYTHON = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -93,7 +94,7 @@ def test_links_and_anchors_lead_somewhere(page):
 
 
 def test_files_that_pages_for_maintainers_name_are_there():
-    pages = [ROOT / "CONTRIBUTING.md", DOCS / "architecture.md", *(DOCS / "design").glob("*.md")]
+    pages = [ROOT / "CONTRIBUTING.md", DOCS / "architecture.md", *(DOCS / "internals").glob("*.md")]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     named = set(re.findall(r"`([\w/]+\.py)`", text))
     assert len(named) > 40
@@ -104,13 +105,45 @@ def test_files_that_pages_for_maintainers_name_are_there():
     ] == []
 
 
-def test_the_readme_leads_to_every_page():
+def test_the_index_leads_to_every_page():
     """In one click; to a decision in two, by way of their list."""
-    named = {target for target, _ in links(ROOT / "README.md")}
-    decisions = DOCS / "decisions"
-    assert {page for page in PAGES if page.parent != decisions} <= {*named, ROOT / "README.md"}
+    index, decisions = DOCS / "README.md", DOCS / "decisions"
+    assert index in {target for target, _ in links(ROOT / "README.md")}
+    named = {target for target, _ in links(index)}
+    assert {page for page in PAGES if page.parent != decisions} <= {
+        *named,
+        index,
+        ROOT / "README.md",
+    }
     listed = {target for target, _ in links(decisions / "README.md")}
     assert {*decisions.glob("0*.md")} <= listed
+
+
+def test_pages_that_messages_and_comments_name_are_there():
+    folders = ("map_reduce", "native", "examples", "deploy", "scripts", "benchmarks", "simulation")
+    files = [path for name in folders for path in (ROOT / name).rglob("*") if path.is_file()]
+    files = [path for path in files if path.suffix in ("", ".py", ".js", ".json", ".service")]
+    files += [ROOT / "Dockerfile", ROOT / "compose.yaml", ROOT / "pyproject.toml"]
+    named = {
+        (ROOT / page, anchor, path.name)
+        for path in files
+        if "data" not in path.relative_to(ROOT).parts
+        for page, anchor in re.findall(
+            r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text("utf-8", errors="replace")
+        )
+    }
+    assert len(named) > 20
+    for page, anchor, source in named:
+        assert page.exists(), f"{source} names {page}"
+        assert not anchor or anchor in anchors(page), f"{source} names {page}#{anchor}"
+
+
+@pytest.mark.parametrize("page", GUIDES, ids=name_of)
+def test_a_guide_begins_with_a_program_and_ends_with_its_traps(page):
+    text = page.read_text(encoding="utf-8")
+    before_program = re.split(r"^```python$|^    map-reduce ", text, flags=re.MULTILINE)[0]
+    assert len(before_program.split()) < 100
+    assert re.findall(r"^## (.*)", without_code(text), re.MULTILINE)[-1] == "Traps"
 
 
 @each_page()
@@ -121,25 +154,8 @@ def test_pages_say_what_is_and_not_what_was(page):
 
 @pytest.fixture
 def folder(tmp_path):
-    """What the examples find beside them."""
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    (tmp_path / "logs").mkdir()
-    line = '192.0.2.4 - - [14/Mar/2026:06:00:12 +0000] "GET {} HTTP/1.1" 200 {}\n'
-    first = line.format("/books", 5120) + line.format("/", 2326)
-    (tmp_path / "logs" / "a.log").write_text(first)
-    (tmp_path / "logs" / "b.log").write_text(line.format("/books", 5120))
-    with gzip.open(tmp_path / "logs" / "c.log.gz", "wt") as packed:
-        packed.write(line.format("/", 2326))
-    (tmp_path / "sales.csv").write_text('city,amount\nRome,10\nOslo,7.5\n"Rome",2.5\n')
-    (tmp_path / "cities.csv").write_text("city,country\nRome,Italy\nOslo,Norway\nLyon,France\n")
-    cities = {"city": ["Rome", "Oslo", "Rome"], "amount": [10, 7.5, 2.5]}
-    parquet.write_table(pyarrow.table(cities), tmp_path / "sales.parquet")
-    (tmp_path / "genes.fa").write_text(">one\nACGT\nAC\n>two\nGG\n")
-    (tmp_path / "mails").mkdir()
-    for name in ("a", "b"):
-        (tmp_path / "mails" / f"{name}.eml").write_text(f"From: {name}\nTo: ann\n\nHello\n")
-    users = ("ann", "bob", "ann")
-    (tmp_path / "events.jsonl").write_text("".join(f'{{"user": "{user}"}}\n' for user in users))
+    """Like a fresh clone: the examples find no files but those of ``examples``."""
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
     return tmp_path
 
 
@@ -165,17 +181,20 @@ def bucket(folder):
         pytest.MonkeyPatch.context() as patch,
     ):
         server.files.mkdir("bucket")
-        server.files.pipe_file("bucket/sales/all.csv", (folder / "sales.csv").read_bytes())
+        orders = (folder / "examples/sample_orders.csv").read_bytes()
+        server.files.pipe_file("bucket/sales/all.csv", orders)
         patch.setenv("AWS_ACCESS_KEY_ID", server.options["key"])
         patch.setenv("AWS_SECRET_ACCESS_KEY", server.options["secret"])
         yield
 
 
-@pytest.mark.parametrize("name", FOR_USERS)
-def test_examples_of_the_pages_for_users_run(name, folder, request):
+@pytest.mark.parametrize(
+    "page", [page for page in FOR_USERS if page.stem not in TESTED_ELSEWHERE], ids=name_of
+)
+def test_examples_of_the_pages_for_users_run(page, folder, request):
     """Blocks that begin with a file's name are saved there; the others are one script."""
-    text = (ROOT / f"{name}.md").read_text(encoding="utf-8")
-    if "s3://" in text:
+    text = page.read_text(encoding="utf-8")
+    if page.parent.name == "reference" and "s3://" in "".join(PYTHON.findall(text)):
         request.getfixturevalue("bucket")
     script = ""
     files = [textwrap.dedent(block) for block in INDENTED.findall(text)]
@@ -188,7 +207,10 @@ def test_examples_of_the_pages_for_users_run(name, folder, request):
     done = run([sys.executable, "page.py"], folder)
     assert done.returncode == 0, done.stderr
     expected = [line[len(PRINTED) :] for line in script.splitlines() if line.startswith(PRINTED)]
-    assert done.stdout.splitlines() == expected or name == "README"  # whose result the text has
+    printed = done.stdout.splitlines()
+    if page.name == "README.md":  # test_readme.py checks what its last example prints
+        del printed[-2:]
+    assert printed == expected
     for command in COMMAND.findall(text):
         if command.startswith("map-reduce run"):
             python = command.replace("map-reduce", f"'{sys.executable}' -m map_reduce", 1)
@@ -210,7 +232,7 @@ from contextlib import redirect_stdout
 
 names = {"__name__": "__main__"}
 outputs = []
-for cell in json.load(open("tutorial.ipynb", encoding="utf-8"))["cells"]:
+for cell in json.load(open("notebook.ipynb", encoding="utf-8"))["cells"]:
     if cell["cell_type"] == "code":
         *lines, last = ast.parse("".join(cell["source"])).body
         with redirect_stdout(io.StringIO()) as printed:
@@ -223,11 +245,11 @@ for cell in json.load(open("tutorial.ipynb", encoding="utf-8"))["cells"]:
         outputs.append(printed.getvalue())
 json.dump(outputs, sys.stdout)
 """
-"""Runs the cells of the tutorial as a notebook does, and tells what each gives."""
+"""Runs the cells of the notebook, and tells what each gives."""
 
 
-def test_the_tutorial_gives_what_is_stored_in_it():
-    cells = json.loads((DOCS / "tutorial.ipynb").read_text(encoding="utf-8"))["cells"]
+def test_the_notebook_gives_what_is_stored_in_it():
+    cells = json.loads((DOCS / "start/notebook.ipynb").read_text(encoding="utf-8"))["cells"]
     stored = [
         "".join(
             "".join(output.get("text") or output["data"]["text/plain"])
@@ -236,7 +258,7 @@ def test_the_tutorial_gives_what_is_stored_in_it():
         for cell in cells
         if cell["cell_type"] == "code"
     ]
-    done = run([sys.executable, "-c", NOTEBOOK], DOCS)
+    done = run([sys.executable, "-c", NOTEBOOK], DOCS / "start")
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == stored
 
@@ -255,7 +277,7 @@ def flags():
 
 def test_every_command_and_flag_is_described():
     """In the command's section or row, or at the top of the page, where common flags are."""
-    text = (DOCS / "commands.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference/commands.md").read_text(encoding="utf-8")
     top, *sections = re.split(r"^## ", text, flags=re.M)
     parts = [*sections, *re.findall(r"^\| (`map-reduce .*)", text, re.MULTILINE)]
     missing = []
@@ -268,12 +290,12 @@ def test_every_command_and_flag_is_described():
 
 
 def test_every_option_of_a_job_is_described():
-    text = (DOCS / "tasks.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference/options.md").read_text(encoding="utf-8")
     assert not [name for name in Options.__struct_fields__ if f"`{name}`" not in text]
 
 
 def test_every_error_is_described():
-    text = (DOCS / "errors.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference/errors.md").read_text(encoding="utf-8")
     kinds = [name for name, kind in vars(errors).items() if isinstance(kind, type)]
     raised = [name for name in kinds if issubclass(getattr(errors, name), Exception)]
     assert not [name for name in raised if f"`{name}`" not in text]

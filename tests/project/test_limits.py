@@ -58,7 +58,7 @@ from map_reduce.transport.pyro_server import ConnectionLimits
 
 pytestmark = pytest.mark.long
 
-PAGE = Path(__file__).parents[2] / "docs/limits.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \| ", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
 TRANSPORT = inspect.signature(PyroTransport).parameters
 

@@ -393,7 +393,7 @@ def test_test_files_have_names_of_their_own():
 
 
 def settings_table(config: type) -> list[str]:
-    """The rows of ``docs/settings.md`` for a configuration."""
+    """The rows of ``docs/operating/settings.md`` for a configuration."""
     rows = ["| setting | variable | default | bounds | meaning |", "|---|---|---|---|---|"]
     for setting in dataclasses.fields(config):
         about = setting.metadata
@@ -413,13 +413,13 @@ def settings_table(config: type) -> list[str]:
 
 @pytest.mark.parametrize("config", [ClusterConfig, NodeConfig])
 def test_every_setting_stands_in_the_documentation(config):
-    written = (ROOT / "docs" / "settings.md").read_text(encoding="utf-8").splitlines()
+    written = (ROOT / "docs/operating/settings.md").read_text(encoding="utf-8").splitlines()
     rows = settings_table(config)
     assert [row for row in rows if row in written] == rows, "\n".join(["write:", *rows])
 
 
 def test_the_documentation_names_no_setting_that_is_not_there():
-    text = (ROOT / "docs" / "settings.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/operating/settings.md").read_text(encoding="utf-8")
     variables = {
         setting.metadata["variable"]
         for config in (ClusterConfig, NodeConfig)
@@ -511,7 +511,9 @@ def test_modules_that_comments_name_are_there():
     known = {path.name for folder in folders for path in (ROOT / folder).rglob("*.py")}
     known |= {"jobs.py", "program.py", "workloads.py"}  # of users, in examples
     pages = [ROOT / "docs" / "architecture.md"]
-    pages += [path for name in ("design", "decisions") for path in (ROOT / "docs" / name).iterdir()]
+    pages += [
+        path for name in ("internals", "decisions") for path in (ROOT / "docs" / name).iterdir()
+    ]
     missing = {
         f"{path.relative_to(ROOT)}: {name}"
         for path in [*MODULES, *pages]

@@ -30,8 +30,8 @@ def test_there_is_a_sample_of_each_kind() -> None:
 def test_each_kind_is_described(kind: type[Files]) -> None:
     name = kind.__name__
     assert getattr(map_reduce, name) is kind
-    assert f"{name}(" in (ROOT / "docs/input.md").read_text() or kind is Files
-    assert f".. autoclass:: {name}\n" in (ROOT / "docs/api.md").read_text()
+    assert f"{name}(" in (ROOT / "docs/reference/inputs.md").read_text() or kind is Files
+    assert f".. autoclass:: {name}\n" in (ROOT / "docs/reference/python-names.md").read_text()
 
 
 BINARY = {"parquet", "batches", "bytes", "excel"}

@@ -349,7 +349,7 @@ def test_a_lost_member_that_answers_first_does_not_hide_the_others():
 
 
 def split_brain(kind):
-    """The story of rule 2, told in ``docs/design/records.md``; what either side ends up with."""
+    """The story of rule 2, told in ``docs/internals/records.md``; what either side ends up with."""
     cluster = Cluster(size=6)
     record, old, new = cluster.record, cluster.replicas[:3], cluster.replicas[3:]
     change = proposer(1, kind=kind, attempts_max=1).reconfigure(record, new)

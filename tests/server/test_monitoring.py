@@ -219,7 +219,7 @@ def test_dashboard_and_documentation_name_the_published_metrics(server: Monitori
     assert len({panel["id"] for panel in board["panels"]}) == len(board["panels"])
     alerts = (ROOT / "deploy" / "alerts.yaml").read_text(encoding="utf-8")
     assert set(name.findall(alerts)) == {"map_reduce_problem"}
-    written = set(name.findall((ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")))
+    written = set(name.findall((ROOT / "docs/operating/metrics.md").read_text(encoding="utf-8")))
     assert written == {one for one in there if one.startswith("map_reduce")}
 
 

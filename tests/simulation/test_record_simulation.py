@@ -16,7 +16,7 @@ DIGEST = "34cd8cd60db1cb1b58274d404dbef133"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 
 HARMLESS_ALONE = {"no-epoch-in-ballots"}
-"""Why, stands in docs/design/records.md."""
+"""Why, stands in docs/internals/records.md."""
 
 SEEDS_MAX = 150
 """So many seeds must be enough to find a broken protocol."""

@@ -20,7 +20,7 @@ from map_reduce.testing import sequential as reference
 
 pytestmark = pytest.mark.long
 
-PAGE = (Path(__file__).parents[2] / "docs" / "testing.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/test-your-program.md").read_text(encoding="utf-8")
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
@@ -44,7 +44,9 @@ def test_the_reference_counts_as_counting_does(lines):
 
 def test_the_page_shows_what_it_says():
     (session,) = [example for example in EXAMPLES if example.startswith(">>>")]
-    parsed = doctest.DocTestParser().get_doctest(session, {}, "docs/testing.md", None, 0)
+    parsed = doctest.DocTestParser().get_doctest(
+        session, {}, "docs/guides/test-your-program.md", None, 0
+    )
     assert doctest.DocTestRunner().run(parsed).attempted == 2
     assert doctest.DocTestRunner().run(parsed).failed == 0
     assert "one plain loop" in PAGE

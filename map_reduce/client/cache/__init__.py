@@ -9,5 +9,5 @@
 - ``summary`` tells the user what is reused, and ``last_run`` what has changed since.
 - ``code_warnings`` warns of code that prevents reuse, and of changes that a version hides.
 
-``docs/design/cache.md`` lists the parts of the cache in nodes and workers.
+``docs/internals/cache.md`` lists the parts of the cache in nodes and workers.
 """

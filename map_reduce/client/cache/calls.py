@@ -1,4 +1,4 @@
-"""Names the place in the cache for the results of managed calls (``docs/design/calls.md``).
+"""Names the place in the cache for the results of managed calls (``docs/internals/calls.md``).
 
 Workers find a result there by the content of its item. So the key depends on the function alone:
 not on its limits, on its input, or on other steps.

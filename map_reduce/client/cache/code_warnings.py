@@ -58,7 +58,7 @@ def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCod
         warn(
             f"{unknown}. So no later run can take this work from the cache, and its calls are made "
             "again. Make such an object, for example a client, in a function with @per_worker "
-            "(docs/models.md), or give the step a version="
+            "(docs/guides/run-a-model.md), or give the step a version="
         )
     for step, own in changes.items():
         version = f"the version of {step}" if step else "Cache(version=…)"

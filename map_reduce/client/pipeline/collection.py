@@ -144,7 +144,7 @@ class Pipeline(Actions[T_co]):
     ) -> Pipeline[Any]:
         """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
 
-        The function can be ``async def``. ``docs/calls.md`` explains the other arguments.
+        The function can be ``async def``. ``docs/reference/calls.md`` explains the other arguments.
 
         >>> server.read(["a", "bc"]).map(len).collect()
         [1, 2]

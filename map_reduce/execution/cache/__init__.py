@@ -1,1 +1,1 @@
-"""Runs the map attempts of jobs with a cache (``docs/design/cache.md``)."""
+"""Runs the map attempts of jobs with a cache (``docs/internals/cache.md``)."""

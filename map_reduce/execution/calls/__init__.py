@@ -1,1 +1,1 @@
-"""Calls functions that have a concurrency, a rate or retries (``docs/design/calls.md``)."""
+"""Calls functions that have a concurrency, a rate or retries (``docs/internals/calls.md``)."""

@@ -1,4 +1,4 @@
-"""Divides a stage's ``calls_max`` among its attempts (``design/calls.md``).
+"""Divides a stage's ``calls_max`` among its attempts (``docs/internals/calls.md``).
 
 Each attempt gets a *total*: the most calls that it begins in its whole life. The master raises it
 step by step. Two rules make the limit hard::

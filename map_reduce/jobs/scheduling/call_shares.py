@@ -1,4 +1,4 @@
-"""Divides a stage's concurrency and rate among its attempts (``design/calls.md``).
+"""Divides a stage's concurrency and rate among its attempts (``docs/internals/calls.md``).
 
 The rule is that of a bank account: only what nobody can be using is handed out. An attempt *holds*
 the most that any allowance which it may still obey permits::
