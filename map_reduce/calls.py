@@ -1,4 +1,4 @@
-"""Describes how a function is called whose calls are slow, limited or can fail (``docs/reference/calls.md``).
+"""Describes calls that are slow, limited or can fail (``docs/reference/calls.md``).
 
 Pickles of jobs name the classes of this module.
 """

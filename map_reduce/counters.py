@@ -12,8 +12,8 @@
 ...     return [(word, int(count))]
 
 A job's counters are exact: they add up the attempts whose outputs count, each once, even if tasks
-ran again (see ``docs/reference/options.md``). Outside a task, counting does nothing. To see what a function
-counts, for example in a test:
+ran again (see ``docs/reference/following-a-run.md``). Outside a task, counting does nothing. To see
+what a function counts, for example in a test:
 
 >>> with counting() as counted:
 ...     parse(0, "apple 3") + parse(1, "pear")

@@ -134,7 +134,8 @@ class Options(msgspec.Struct, frozen=True):
             :meth:`JobHandle.explain` shows it.
         cache: True or a :class:`Cache`: store the outputs of ``map``, and map only what earlier
             runs have not (``docs/reference/cache.md``).
-        concurrency: the most calls of ``map`` in flight, in the whole job (``docs/reference/calls.md``).
+        concurrency: the most calls of ``map`` in flight, in the whole job
+            (``docs/reference/calls.md``).
         rate: the most calls of ``map`` in a time, in the whole job, such as "600/min".
         retry: when to call ``map`` again for a record: a :class:`Retry`, or its ``attempts``.
         workers_per_node: the job has at most this many worker processes on each node, for example
@@ -143,7 +144,8 @@ class Options(msgspec.Struct, frozen=True):
             on nodes that have them.
         on_package_mismatch: what happens if a node lacks a package that the job uses, or has
             another version: "warn", the default; "fail", before anything runs; or "ignore". A job
-            that certainly needs a package which no node has is refused (``docs/reference/what-workers-see.md``).
+            that certainly needs a package which no node has is refused
+            (``docs/reference/what-workers-see.md``).
         seed: a whole number. Each item and key then gets random numbers of its own, which are the
             same in every run and on any cluster (``docs/reference/what-workers-see.md``).
         calls_max: the most calls of ``map`` in the job, with retries (``docs/reference/calls.md``).

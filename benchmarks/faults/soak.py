@@ -11,8 +11,8 @@ Five nodes run jobs all the time.
 - Each node has its own disk of 64 MiB. That needs root and Linux; otherwise no disk gets full.
 - With ``--upgrade-from COMMIT``, the first sixth of the time uses nodes and clients of another
   version, such as 0.1.0 (0e30224). Then all nodes are stopped, and started again with this version,
-  as docs/operating/maintenance.md describes for versions that refuse each other. Results that were not fetched
-  yet must still be there, and running jobs must end.
+  as docs/operating/maintenance.md describes for versions that refuse each other. Results that were
+  not fetched yet must still be there, and running jobs must end.
 
 All answers must be right, and no job may be lost. The memory of the nodes and their logs must not
 grow from the first third of the time to the last.

@@ -2,11 +2,11 @@
 
     python benchmarks/run.py speed/limits [--rounds 3] [--only counters]
 
-The limits are those of docs/reference/limits.md. Each job runs on a node embedded in a process of its own,
-and its answer is checked. The table has the processor time of all processes from the submission to
-the result, which depends less on what else the machine does than the time that passes, and the
-largest peak memory of a process: the script with its node, a worker process, or another node. Both
-are medians.
+The limits are those of docs/reference/limits.md. Each job runs on a node embedded in a process of
+its own, and its answer is checked. The table has the processor time of all processes from the
+submission to the result, which depends less on what else the machine does than the time that
+passes, and the largest peak memory of a process: the script with its node, a worker process, or
+another node. Both are medians.
 
 ``concurrent_jobs.py`` does the same for many jobs at a time, and ``bounded_memory.py`` for inputs
 larger than memory.

@@ -1,4 +1,4 @@
-"""Describes the stages whose function has a concurrency, a rate or retries (``docs/internals/calls.md``).
+"""Describes the stages with a concurrency, a rate or retries (``docs/internals/calls.md``).
 
 The master divides a stage's limits among its running attempts. Each has an :class:`Allowance`, and
 reports a :class:`CallStatus`.

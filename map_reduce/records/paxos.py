@@ -37,8 +37,8 @@ change takes two phases::
        ◀── RecordAccepted ────
 
 A state is **committed** at b once a majority of each of its configurations has accepted it at b.
-The simulator finds a failure if any of these rules is removed (``docs/internals/records.md`` has the
-examples and the argument):
+The simulator finds a failure if any of these rules is removed (``docs/internals/records.md`` has
+the examples and the argument):
 
 1. **Each phase needs a majority of each configuration of the state read, and of the state to be
    written.** Members that a reply reveals are asked as well. The caller's knowledge of the members

@@ -1,4 +1,7 @@
-"""Test your own jobs with the faults that map-reduce itself is tested with. See docs/guides/test-your-program.md."""
+"""Test your own jobs with the faults that map-reduce itself is tested with.
+
+See docs/guides/test-your-program.md.
+"""
 
 from __future__ import annotations
 

@@ -6,9 +6,9 @@ Faults are injected in rounds::
       ▲                                                                 │
       └─────────────────── until the job has ended ◀────────────────────┘
 
-A ring of this size must survive these faults (docs/operating/reliability.md). So any other result than that
-of the sequential run is a defect: in the library, or in functions that return different values for
-the same input.
+A ring of this size must survive these faults (docs/operating/reliability.md). So any other result
+than that of the sequential run is a defect: in the library, or in functions that return different
+values for the same input.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def per_worker(function: Callable[[], T], /, *, timeout_s: float = ...) -> Calla
 @overload
 def per_worker(*, timeout_s: float = ...) -> _Decorator: ...
 def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
-    """Make a function's value on first use, once in each worker process (``docs/guides/run-a-model.md``).
+    """Make a function's value on first use, once in each worker (``docs/guides/run-a-model.md``).
 
     >>> @per_worker
     ... def squares():

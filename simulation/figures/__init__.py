@@ -13,6 +13,6 @@ Each claim has one module with a function from sizes and a seed to a table::
     upkeep.py       messages and bytes that maintenance costs
     size.py         events per second, and memory, of the simulator itself
 
-``python -m simulation.figures CLAIM`` prints them. ``docs/internals/chord-figures.md`` compares the results with
-the papers.
+``python -m simulation.figures CLAIM`` prints them. ``docs/internals/chord-figures.md`` compares the
+results with the papers.
 """

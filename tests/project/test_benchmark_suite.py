@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from suite import answers, by_hand, table
+from suite import answers, by_hand, draw, table
 from suite.workloads import WORKLOADS
 
 ROOT = Path(__file__).parents[2]
@@ -95,3 +95,10 @@ def test_the_page_has_a_row_for_every_workload():
     page = (ROOT / "docs/reference/speed.md").read_text(encoding="utf-8")
     rows = [f"| {workload.title} | `{name}` |" for name, workload in WORKLOADS.items()]
     assert [row for row in rows if row not in page] == []
+
+
+def test_the_picture_shows_the_results_of_the_page():
+    """If not: python benchmarks/run.py suite/draw"""
+    page = draw.PAGE.read_text(encoding="utf-8")
+    assert len([*draw.read_rows(page, "Your own functions")]) == 16
+    assert draw.PICTURE.read_text(encoding="utf-8") == draw.draw(page)

@@ -13,15 +13,16 @@ from map_reduce.cli.parser import build_parser
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
-PIPELINE, STARTUP = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+ITEMS, PIPELINE, STARTUP = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 EXPECTED = {"hello": 2, "world": 2, "distributed": 1, "computing": 1, "of": 1, "mapreduce": 1}
 
 
-def test_the_pipeline_prints_what_the_readme_says():
+@pytest.mark.parametrize("program", [ITEMS, PIPELINE], ids=["items", "pipeline"])
+def test_a_program_prints_what_the_readme_says(program):
     done = subprocess.run(
-        [sys.executable, "-c", PIPELINE], cwd=ROOT, capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60
     )
-    assert done.stdout.splitlines() == re.findall(r"^#> (.*)", PIPELINE, re.MULTILINE), done.stderr
+    assert done.stdout.splitlines() == re.findall(r"^#> (.*)", program, re.MULTILINE), done.stderr
     assert done.returncode == 0
 
 

@@ -344,7 +344,7 @@ class Actions(Generic[T_co]):
     def estimate(self) -> Estimate:
         """Return how many calls the next run makes, with an entry for each step with calls.
 
-        The steps before them run, and no call is made. ``docs/reference/calls.md`` lists the fields.
+        The steps before them run, and no call is made. ``docs/reference/calls.md`` has the fields.
 
         >>> server.read(["a", "b", "a"]).map(str.upper, rate="6/min", dedupe=True).estimate()
         upper: 3 items, 2 different; 0 are in the cache, so 2 calls; about 20 seconds at this rate

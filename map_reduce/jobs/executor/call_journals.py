@@ -1,4 +1,4 @@
-"""Keeps the journals in which attempts note the outcomes of their calls (``docs/internals/calls.md``).
+"""Keeps the journals in which attempts note their calls' outcomes (``docs/internals/calls.md``).
 
 They are temporary blocks of their job, so they outlast a node. A job with a cache also stores their
 successful calls there.
