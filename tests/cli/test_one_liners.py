@@ -1,4 +1,4 @@
-"""Each one-liner of docs/guides/shell-one-liners.md gives the rows of its twin in awk or SQL."""
+"""The commands of docs/guides/shell-one-liners.md run; numbered ones agree with awk or SQL."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import csv
 import json
 import os
 import re
+import shlex
 import shutil
 import sqlite3
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,11 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 PAGE = (ROOT / "docs/guides/shell-one-liners.md").read_text(encoding="utf-8")
-TWINS = re.findall(r"^\*\*(\d+)\..*\n\n    map-reduce run (.*)\n    (.*)$", PAGE, re.MULTILINE)
+NUMBERED = re.compile(r"^\*\*(\d+)\..*\n\n    map-reduce run (.*)\n    (.*)$", re.MULTILINE)
+TWINS = NUMBERED.findall(PAGE)
+OTHER_COMMANDS = re.findall(
+    r"^    (\S.*)$", re.sub(r"(?ms)^```.*?^```", "", NUMBERED.sub("", PAGE)), re.MULTILINE
+)
 
 
 def ask_sqlite(query, with_header):
@@ -71,3 +77,25 @@ def test_the_first_example_is_what_a_terminal_shows(shell, monkeypatch):
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert shell(arguments) == table
+
+
+@pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")
+def test_all_other_commands_run_as_they_are_pasted(tmp_path):
+    """In a folder like a fresh clone, in which they write only below ``out``."""
+    shutil.copytree(EXAMPLES, tmp_path / "examples")
+    program = f'map-reduce() {{ {shlex.quote(sys.executable)} -m map_reduce "$@"; }}'
+    path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
+    saving = [command for command in OTHER_COMMANDS if "--output" in command]
+    assert saving
+    for command in [*OTHER_COMMANDS, *saving]:  # the second time, their files exist
+        done = subprocess.run(
+            ["bash", "-e", "-o", "pipefail", "-c", f"{program}\n{command}"],
+            cwd=tmp_path,
+            env={**os.environ, "PYTHONPATH": path},
+            capture_output=True,
+            text=True,
+            timeout=100,
+        )
+        assert done.returncode == 0, f"{command}: {done.stderr}"
+        assert done.stdout or command in saving, command
+    assert {path.name for path in tmp_path.iterdir()} == {"examples", "out"}
