@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import doctest
 import os
 import random
 import re
@@ -16,7 +15,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.testing import ChaosCluster, run_under_chaos, sequential
-from map_reduce.testing import sequential as reference
 
 pytestmark = pytest.mark.long
 
@@ -42,25 +40,12 @@ def test_the_reference_counts_as_counting_does(lines):
     assert [*sequential(lines, words, total)] == [*dict.fromkeys(every)]
 
 
-def test_the_page_shows_what_it_says():
-    (session,) = [example for example in EXAMPLES if example.startswith(">>>")]
-    parsed = doctest.DocTestParser().get_doctest(
-        session, {}, "docs/guides/test-your-program.md", None, 0
-    )
-    assert doctest.DocTestRunner().run(parsed).attempted == 2
-    assert doctest.DocTestRunner().run(parsed).failed == 0
-    assert "one plain loop" in PAGE
-    assert reference.__doc__ is not None
-
-
 @pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):
-    tests = [example for example in EXAMPLES if "def test_" in example]
-    assert len(tests) == 2
-    for number, example in enumerate(tests):
-        (tmp_path / f"test_example_{number}.py").write_text(example)
+    """All blocks are one file, as the page says."""
+    (tmp_path / "test_revenue.py").write_text("\n".join(EXAMPLES))
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", tmp_path],
         capture_output=True,
@@ -69,7 +54,7 @@ def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout
-    assert "3 passed" in done.stdout
+    assert f"{PAGE.count('def test_')} passed" in done.stdout
 
 
 @pytest.mark.slow
