@@ -1,0 +1,41 @@
+"""The pages for users of other libraries put our line beside theirs. Each line of ours runs."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from map_reduce import Pipeline, ServerInterface
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parents[2]
+PYTHON = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
+LAST_CELL = re.compile(r"^\|.* \| `([^`]+)` \|$", re.MULTILINE)
+
+
+@pytest.mark.parametrize("name", ["from-pool-and-joblib", "from-dask-and-pyspark"])
+def test_our_lines_run(name, tmp_path, monkeypatch):
+    """With the variables of the page's examples, in a folder that is like a fresh clone."""
+    for package in ("joblib", "pandas", "pyarrow"):
+        pytest.importorskip(package)
+    text = (ROOT / f"docs/start/{name}.md").read_text(encoding="utf-8")
+    lines = LAST_CELL.findall(text)
+    assert len(lines) == text.count("\n| ") - 2 * text.count("\n| --- ") > 10
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    monkeypatch.chdir(tmp_path)
+    Path("page.py").write_text("".join(PYTHON.findall(text)), encoding="utf-8")
+    names = runpy.run_path("page.py", run_name="__main__")
+    with names["server"], ExitStack() as servers:
+        for line in dict.fromkeys(lines):
+            value = eval(line, names)
+            if isinstance(value, ServerInterface):
+                servers.enter_context(value)
+            elif isinstance(value, Pipeline | Iterator):
+                assert list(value), line
