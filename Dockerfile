@@ -3,8 +3,9 @@
 #   docker build -t map-reduce .
 #   docker run --rm map-reduce --help
 #
-# scripts/batch_run starts several of them with their certificates; compose.yaml and docs/operating/setting-up.md
-# show other ways. The Python of all nodes and clients must be of the same minor version.
+# scripts/batch_run starts several of them with their certificates; compose.yaml and
+# docs/operating/installing-by-hand.md show other ways.
+# The Python of all nodes and clients must be of the same minor version.
 ARG PYTHON_IMAGE=python:3.11-slim
 
 # What installing needs stays in this stage.

@@ -10,7 +10,7 @@
 # The service `certificates` makes certificates at the first start, for the addresses that Docker gives
 # to this network, and renews them a month before they end. They stay in the volumes `authority` (the
 # key that can make more, which no node sees), `node-certs` and `client-certs`. Several machines:
-# docs/operating/setting-up.md.
+# docs/operating/installing-by-hand.md.
 x-node: &image
   image: ${MR_IMAGE:-map-reduce}
   build:
