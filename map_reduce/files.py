@@ -577,8 +577,8 @@ class Parquet(Files[int, Any]):
             :class:`pyarrow.RecordBatch`. Calculations on whole columns are many times faster this
             way.
 
-    It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Times are
-    precise to the microsecond.
+    It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Timestamps with
+    nanoseconds are ``pandas.Timestamp``.
     """
 
     columns: tuple[str, ...] = ()

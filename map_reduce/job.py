@@ -139,7 +139,7 @@ class Options(msgspec.Struct, frozen=True):
         rate: the most calls of ``map`` in a time, in the whole job, such as "600/min".
         retry: when to call ``map`` again for a record: a :class:`Retry`, or its ``attempts``.
         workers_per_node: the job has at most this many worker processes on each node, for example
-            because each holds a large model (``docs/guides/run-a-model.md``).
+            because each holds a large model (``docs/reference/workers-and-gpus.md``).
         gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
             on nodes that have them.
         on_package_mismatch: what happens if a node lacks a package that the job uses, or has
@@ -292,7 +292,7 @@ class Job(msgspec.Struct, frozen=True):
             ``reduce`` returns.
         name: a name for people, shown in status and progress.
         options: settings for its tasks.
-        sort: give the results in the order of their keys (``docs/reference/saved-files.md``).
+        sort: give the results in the order of their keys (``docs/guides/startup.md``).
         sort_values: give reduce the values of each key in order: True, or a function like ``key``
             of :func:`sorted`.
         save_as: let the nodes write the files for :meth:`JobHandle.save`, as "jsonl", "text",

@@ -60,7 +60,8 @@ class JobHandle(JobControl, Generic[K, V]):
             JobCancelledError: the job was cancelled.
             JobError: the results are files, because of ``save_as``; use :meth:`save`.
             JobTimeoutError: the job takes longer than ``timeout_s`` seconds. It goes on.
-            JobLostError: for 15 seconds no node answered, or no node knows the job any more.
+            JobLostError: no node knows the job any more, or none has answered for 15 seconds. A
+                client that has lost its own network waits up to 30 minutes.
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:

@@ -31,8 +31,8 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
     text = (
         f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} left out, as on_bad_record allows. "
         f"{_describe_most_frequent(tally)}. To see the first ones: map-reduce show "
-        f"{short_id(job_id)}{flags}. For all: job.bad_records(), where the job of a pipeline is "
-        "pipeline.start(), or --bad-records FILE"
+        f"{short_id(job_id)}{flags}. For all: job.bad_records(), "
+        "pipeline.start().bad_records(), or in the shell --bad-records FILE"
     )
     return [(left_out_subject(job_id), text), *tally.warnings]
 

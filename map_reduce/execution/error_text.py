@@ -59,7 +59,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     if type(error).__name__ == "BdbQuit":
         yield (
             "  functions run in processes without a terminal: job.replay() calls them in your "
-            "process"
+            "process. A pipeline gives its job with start()"
         )
     if isinstance(error, TypeError) and kind in _SIGNATURE_HINTS:
         files = [frame.f_code.co_filename for frame, _ in _walk_traceback(error.__traceback__)]

@@ -37,8 +37,13 @@ class StepFailure(Exception):
 
     @property
     def hint(self) -> str:
-        """A line on how the function is called, if that call itself has failed; otherwise ""."""
+        """A line on how the function is called, if it seems to expect another item; else ""."""
         error = self.error
+        if type(self.item) is str and type(error) is TypeError and "string indices" in str(error):
+            return (
+                "\n  the item is a text, not a row; to get the rows of a file, read it as "
+                "Csv(path) or JsonLines(path)"
+            )
         lacks_arguments = isinstance(error, TypeError) and "required positional" in str(error)
         if not lacks_arguments or user_frames(error.__traceback__):
             return ""

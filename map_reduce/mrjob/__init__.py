@@ -5,7 +5,7 @@
 >>> from map_reduce.mrjob import MRJob, MRStep
 
 The modules that programs import have mrjob's names: ``job``, ``step``, ``protocol``, ``compat``,
-``conf``, ``cat``, ``util``, ``parse``, ``py2``. ``docs/start/from-mrjob.md`` lists the differences.
+``conf``, ``cat``, ``util``, ``parse``, ``py2``. ``docs/reference/mrjob.md`` lists the differences.
 
 How a program becomes a job of this library::
 

@@ -103,6 +103,7 @@ def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters
         ("make pairs first", lambda items: items.reduce_by_key(reducers.sum)),
         ("with one argument", lambda items: items.map(lambda key, value: 0)),
         ("with one argument", lambda items: items.group_by(str).map(lambda key, values: 0)),
+        ("read it as Csv", lambda items: items.map(str).filter(lambda row: row["amount"])),
         ("use a tuple", lambda items: items.group_by(lambda n: [n])),
         ("a number or a tuple", lambda items: items.join(items, on=lambda n: [n])),
         ("has no column 'name'", lambda items: items.sort("name")),
