@@ -51,7 +51,8 @@ def search(server: ServerInterface, path: str) -> None:
 def rewrite(server: ServerInterface, path: str) -> None:
     """As many bytes come back as were sent."""
     with tempfile.TemporaryDirectory() as folder:
-        parts = server.read(Files(path)).map(str.upper).save(f"{folder}/upper.txt")
+        lines = server.read(Files(path)).map(lambda line: line.upper().replace("\r", " "))
+        parts = lines.save(f"{folder}/upper.txt")
         measure.report_digest(lambda: digest_files(parts))
 
 
