@@ -66,7 +66,9 @@ def save(tmp_path):
             for number, items in enumerate(tasks)
         ]
         blocks = {path: path.read_bytes() for path in tmp_path.glob("task-*")}
-        access = SimpleNamespace(blocks=SimpleNamespace(fetch=link))
+        access = SimpleNamespace(
+            blocks=SimpleNamespace(fetch=link), peers=SimpleNamespace(silences=0)
+        )
         paths = save_parts(iter(parts), open_destination(tmp_path / "out"), format, access)
         assert sorted((tmp_path / "out").iterdir()) == paths
         assert blocks == {path: path.read_bytes() for path in blocks}
