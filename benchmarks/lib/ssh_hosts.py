@@ -90,7 +90,7 @@ class User:
         output = process.communicate()[0]
         took = f"[{time.monotonic() - started_s:.1f} s]"
         print("$ python", *arguments, f"\n{output}{took}", file=sys.stderr)
-        assert process.returncode == status
+        assert process.returncode == status, output
         return output
 
     def run(self, *arguments: object, status: int = 0) -> str:
