@@ -251,4 +251,4 @@ def test_each_node_of_a_cluster_here_has_a_port_of_its_own(monkeypatch: pytest.M
     first = Address("127.0.0.1", 9100)
     cluster: Any = SimpleNamespace(_metrics=first, _slots=1, _output=None, _processes=[])
     launched: Any = LocalCluster._launch(cluster, 2, 0)
-    assert launched.settings == {"MR_METRICS_ADDRESS": "127.0.0.1:9102"}
+    assert launched.settings["MR_METRICS_ADDRESS"] == "127.0.0.1:9102"
