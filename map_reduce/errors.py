@@ -239,6 +239,11 @@ def shortened(text: str, length_max: int = 60) -> str:
     return text if len(text) <= length_max else text[: length_max - 1] + "…"
 
 
+def with_article(name: str) -> str:
+    """Return the name of a type after "a" or "an", as in "an int" and "a UUID"."""
+    return f"{'an' if name.lower().startswith((*'aeio', 'nd')) else 'a'} {name}"
+
+
 def did_you_mean(given: str, known: Iterable[str]) -> str:
     """Return `` (did you mean 'sum'?)`` if one of the ``known`` words is similar, else ""."""
     import difflib  # only needed after a typing error

@@ -67,7 +67,11 @@ class _RedactedPaths(tuple[str, ...]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class Files(Generic[_Key, _Record]):
-    """Text files as input: ``map(line_number, line)``, numbered from 0 in each file.
+    """Text files as input. Each item is a line, without its line end.
+
+    Pass it, or any other kind of files, to :meth:`ServerInterface.read`, as in
+    ``server.read(Files("logs/*.gz", encoding="cp1252"))``. ``startup`` calls
+    ``map(line_number, line)``, with numbers from 0 in each file.
 
     Args:
         paths: paths and patterns (``**`` too), or addresses, such as ``s3://bucket/*.csv`` and
@@ -134,13 +138,16 @@ class Files(Generic[_Key, _Record]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class Csv(Files[int, _Record]):
-    """CSV and TSV files as input: ``map(line_number, row)``.
+    """CSV and TSV files as input. Each item is a row, by default a dict of texts.
+
+    For example: ``server.read(Csv("orders.csv", types={"amount": float}))``. ``startup`` calls
+    ``map(line_number, row)``.
 
     Args:
         paths, errors, members, storage_options: as for :class:`Files`.
         encoding: by default UTF-8, or cp1252 for a file that is evidently in it.
-        header: True, the default: the first row names the columns, and ``row`` is a dict.
-            A list of names, for files without such a row: the same. False: ``row`` is a list.
+        header: True, the default: the first row names the columns, and a row is a dict.
+            A list of names, for files without such a row: the same. False: a row is a list.
         types: the types of some columns, as in ``{"amount": Decimal, "day": date}``: ``int``,
             ``float``, ``Decimal``, ``bool``, ``date``, ``datetime``, ``str`` or any function of the
             text. ``"infer"`` takes them from a sample. Other cells are text. A missing value is
@@ -318,7 +325,10 @@ def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
 
 @dataclass(frozen=True, init=False, repr=False)
 class JsonLines(Files[int, Any]):
-    """Files with a JSON value in each line as input: ``map(line_number, value)``.
+    """Files with a JSON value in each line as input. Each item is one such value.
+
+    For example: ``server.read(JsonLines("events/*.jsonl"))``. ``startup`` calls
+    ``map(line_number, value)``.
 
     Arguments are as for :class:`Files`. Empty lines are left out. Values that are written over
     several lines, or without line ends between them, are numbered as items.
@@ -330,7 +340,10 @@ class JsonLines(Files[int, Any]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class JsonArray(Files[int, Any]):
-    """Files with one JSON array each as input: ``map(index, item)``.
+    """Files with one JSON array each as input. The items are those of the arrays.
+
+    For example: ``server.read(JsonArray("answer.json", array="results"))``. ``startup`` calls
+    ``map(index, item)``.
 
     Args:
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
@@ -368,7 +381,10 @@ class JsonArray(Files[int, Any]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class Excel(Files[int, dict[str, Any]]):
-    """A sheet of Excel workbooks (``.xlsx``) as input: ``map(row_number, row)``. A row is a dict.
+    """A sheet of Excel workbooks (``.xlsx``) as input. Each item is a row, which is a dict.
+
+    For example: ``server.read(Excel("sales.xlsx", sheet="May"))``. ``startup`` calls
+    ``map(row_number, row)``.
 
     Args:
         paths, storage_options: as for :class:`Files`.
@@ -427,7 +443,10 @@ class TableOfAnyKind(Files[int, Any]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class TextRecords(Files[int, str]):
-    """Text with records of several lines as input: ``map(line_number, record)``.
+    """Text with records of several lines as input. Each item is the text of a record.
+
+    For example: ``server.read(TextRecords("genes.fasta", begin=">"))``. ``startup`` calls
+    ``map(line_number, record)``.
 
     Args:
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
@@ -508,7 +527,10 @@ def _pattern(begin: object) -> str:
 
 @dataclass(frozen=True, init=False, repr=False)
 class WholeFiles(Files[str, _Record]):
-    """Files as records: ``map(path, text)``, or ``map(path, data)`` with ``binary=True``.
+    """Whole files as input. Each item is the text of a file, or its bytes with ``binary=True``.
+
+    For example: ``server.read(WholeFiles("letters/*.txt"))``. ``startup`` calls
+    ``map(path, text)``.
 
     Args:
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
@@ -568,14 +590,16 @@ class WholeFiles(Files[str, _Record]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class Parquet(Files[int, Any]):
-    """Parquet, Arrow and Feather files as input: ``map(row_number, row)``. A row is a dict.
+    """Parquet, Arrow and Feather files as input. Each item is a row, which is a dict.
+
+    For example: ``server.read(Parquet("orders/", columns=["city", "amount"]))``. ``startup`` calls
+    ``map(row_number, row)``.
 
     Args:
         paths, storage_options: as for :class:`Files`. A path can also be the folder of a table.
         columns: names of the columns to read; by default all. Reading few is much faster.
-        batches: give many rows at a time: ``map(number_of_first_row, batch)``, with a
-            :class:`pyarrow.RecordBatch`. Calculations on whole columns are many times faster this
-            way.
+        batches: each item is a :class:`pyarrow.RecordBatch` of many rows. Calculations on whole
+            columns are many times faster this way. ``startup`` gives the number of its first row.
 
     It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Timestamps with
     nanoseconds are ``pandas.Timestamp``.

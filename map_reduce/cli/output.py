@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import itemgetter
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from map_reduce.cli.tables import TABLE_STYLES, Layout, format_table, in_one_line
@@ -105,10 +106,11 @@ def check_bad_records_file(path: str | None) -> None:
     """Raise OutputError before the job begins, if its bad records could not be saved there."""
     if path is None:
         return
-    existing = path if os.path.exists(path) else os.path.dirname(path) or "."
-    if os.path.isdir(path) or not os.access(existing, os.W_OK):
+    file = Path(path).absolute()
+    existing = next(filter(os.path.exists, (file, *file.parents)))  # missing folders are made
+    if existing.is_dir() == (existing == file) or not os.access(existing, os.W_OK):
         raise OutputError(
-            f"--bad-records: {path} cannot be written; name a file in a folder that exists"
+            f"--bad-records: {path} cannot be written; name a file in a folder that you can change"
         )
 
 

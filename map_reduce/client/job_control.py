@@ -198,7 +198,8 @@ class JobControl(StoredInput):
         """Write :meth:`bad_records` to a file of JSON Lines, and return their number.
 
         Each line is an object with the fields of a :class:`SkippedRecord`. A value that JSON cannot
-        express is written as its ``repr``. An existing file is replaced.
+        express is written as its ``repr``. An existing file is replaced, and a missing folder is
+        made.
 
         Raises:
             OutputError: the file cannot be written.

@@ -12,8 +12,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import TYPE_CHECKING, Any, TextIO, cast, overload
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, TextIO, TypeVar, cast, overload
 
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
@@ -59,6 +59,23 @@ if TYPE_CHECKING:
     from map_reduce.session.cluster import Session
 
 DATASET_TTL_S = 86_400.0
+
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _advising_on_keywords(method: _Method) -> _Method:
+    """Add advice to the error for an unknown keyword. ``**keywords`` would spoil the signature."""
+
+    @wraps(method)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        for name in sorted(keywords.keys() - (method.__kwdefaults__ or {}).keys()):
+            from map_reduce.client.pipeline.foreign_names import advise_on_keyword
+
+            if advice := advise_on_keyword(name, keywords[name]):
+                raise TypeError(f"{method.__qualname__}() has no argument {name!r}; {advice}")
+        return method(*arguments, **keywords)
+
+    return cast("_Method", call)
 
 
 class ServerInterface:
@@ -128,6 +145,14 @@ class ServerInterface:
                 from map_reduce.client import health_notice
 
                 health_notice.tell_first_problems(self._session)
+
+    if not TYPE_CHECKING:  # type checkers would accept any name
+
+        def __getattr__(self, name: str) -> Any:
+            from map_reduce.client.pipeline.foreign_names import SERVER_ADVICE
+
+            advice = f"; write {SERVER_ADVICE[name]}" if name in SERVER_ADVICE else ""
+            raise AttributeError(f"'ServerInterface' object has no attribute {name!r}{advice}")
 
     @property
     def is_embedded(self) -> bool:
@@ -276,14 +301,18 @@ class ServerInterface:
         """Return a :class:`Pipeline` of the records of an input. Nothing is read until it runs.
 
         Args:
-            data: any input of :meth:`startup`. The items are its lines, rows or items; of a mapping
-                or a job, its (key, value) pairs. A list of pipelines gives the items of all.
+            data: a list or another iterable gives its items. A path, a pattern such as
+                ``"logs/*.gz"``, or a list of ``pathlib.Path`` gives lines. A table, such as
+                :class:`map_reduce.Csv` or a data frame, gives rows. A mapping or a job gives
+                (key, value) pairs, and a list of pipelines the items of all. Any other input of
+                :meth:`startup` works too.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
         from map_reduce.client.pipeline import collection
 
         return collection.read(self._pipelines(), data, options)
 
+    @_advising_on_keywords
     def map(
         self,
         function: Callable[..., Result],

@@ -415,7 +415,7 @@ class _Submission:
             plan=plan,
             cache=cache,
             owner=self._session.certificate_name or user_name(),
-            title=make_title(self._job.name, splits),
+            title=make_title(self._job.name, splits, plan.source_names if plan else ()),
             warnings=warnings_so_far(),
             dataset=self.dataset_splits,
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,

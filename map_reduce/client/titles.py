@@ -13,10 +13,17 @@ NAME_LENGTH_MAX, FILE_LENGTH_MAX = 80, 40
 """Each part of a title is cut by itself, so that a long one does not push out the others."""
 
 
-def make_title(name: str, splits: Sequence[Split]) -> str:
-    """Return the title of a job of this script, from its name and its input."""
-    title, data, script = _cut(_shorten(name), NAME_LENGTH_MAX), _describe_input(splits), _script()
-    if data and not name.startswith(data[:FILE_LENGTH_MAX]):  # as the names of pipelines do
+def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] = ()) -> str:
+    """Return the title of a job of this script, from its name and its input.
+
+    Args:
+        source_names: those of a pipeline's inputs. Its name begins with the first one.
+    """
+    data, script = _describe_input(splits), _script()
+    if data and source_names:
+        name = name.removeprefix(f"{source_names[0]}: ")
+    title = _cut(_shorten(name), NAME_LENGTH_MAX)
+    if data and not name.startswith(data[:FILE_LENGTH_MAX]):
         title += f" on {_cut(data, FILE_LENGTH_MAX)}"
     title += f" ({_cut(script, FILE_LENGTH_MAX)})" if script else ""
     return title.encode(errors="replace").decode()

@@ -12,7 +12,7 @@ from typing import Any
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.engines import SPARK_CONNECT, Engine, EngineCall, ExecutorEngine, host
 from map_reduce.engines.pool import EnginePool
-from map_reduce.errors import ClusterError, ConfigError, NoNodeError
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError, with_article
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -71,9 +71,14 @@ def resolve_engine(target: Any) -> Engine:
         return SparkEngine(getattr(target, "sparkContext", target))
     if getattr(target, "__name__", "") == "ray":
         return _opener("ray")("")
+    if type(target) is int:
+        raise ConfigError(
+            f"{target} is not the address of a cluster; for this number of worker processes, write "
+            f'ServerInterface("embedded", slots={target})'
+        )
     raise ConfigError(
-        f"a {type(target).__name__} is not a cluster: pass an address, a Dask client or "
-        "cluster, a Spark session, the module ray, an executor, or your own engine"
+        f"{with_article(type(target).__name__)} is not a cluster: pass an address, a Dask client "
+        "or cluster, a Spark session, the module ray, an executor, or your own engine"
     )
 
 

@@ -10,9 +10,10 @@ from __future__ import annotations
 import linecache
 import os
 import pickle
+import re
 import sys
 from collections.abc import Iterator
-from types import FrameType, TracebackType
+from types import CodeType, FrameType, TracebackType
 from typing import Any
 
 from map_reduce import errors
@@ -39,6 +40,7 @@ _LIBRARY_PATHS = (
     PACKAGE_FOLDER,
     pickle.__file__,
 )
+_TWO_VALUES = r"a b|x y|left right|acc \w+|(\w+)1 \1[2]"
 _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
     MapError: "map is called with two arguments, as in def map(number, item). For a list these "
     "are the index and the item, for a file the line number and the line, for a dict the key and "
@@ -50,23 +52,36 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 }
 
 
+def names_two_values(code: CodeType) -> bool:
+    """Whether a function's arguments are named as people name two values of one kind."""
+    return re.fullmatch(_TWO_VALUES, " ".join(code.co_varnames[: code.co_argcount])) is not None
+
+
 def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]:
     """Explain how the function is called, if that is likely to help.
 
     It is if the call itself failed and nothing in the function ran, or if reduce failed on the list
-    of values, as ``a + b`` does.
+    of values, as ``a + b`` does, or if its arguments have such names.
     """
     if type(error).__name__ == "BdbQuit":
         yield (
             "  functions run in processes without a terminal: job.replay() calls them in your "
             "process. A pipeline gives its job with start()"
         )
-    if isinstance(error, TypeError) and kind in _SIGNATURE_HINTS:
-        files = [frame.f_code.co_filename for frame, _ in _walk_traceback(error.__traceback__)]
-        user_files = [file for file in files if not file.startswith(_EXECUTION_FOLDER)]
-        takes_a_value = kind is not MapError and len(user_files) == 1 and "list" in str(error)
-        is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files  # other arguments
-        if files and not is_step and (files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value):
+    codes = [frame.f_code for frame, _ in _walk_traceback(error.__traceback__)]
+    files = [code.co_filename for code in codes]
+    is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files  # other arguments
+    if kind not in _SIGNATURE_HINTS or not files or is_step:
+        return
+    called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]
+    if kind is not MapError and called and names_two_values(called[0]):
+        yield (
+            f"  {_SIGNATURE_HINTS[kind]}. For a function of two values, write lambda key, values: "
+            "functools.reduce(function, values)"
+        )
+    elif isinstance(error, TypeError):
+        takes_a_value = kind is not MapError and len(called) == 1 and "list" in str(error)
+        if files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value:
             yield f"  {_SIGNATURE_HINTS[kind]}"
 
 

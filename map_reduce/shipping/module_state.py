@@ -14,6 +14,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from map_reduce.errors import with_article
 from map_reduce.pickling import classes as pickling_classes
 from map_reduce.pickling import (
     cloudpickle_internals,
@@ -464,8 +465,8 @@ class Snapshot:
             return node._replace(parts=self._parts(node.form, value, location))
         fingerprint = unsent.fingerprint(value)
         reason = (
-            f"it is a {fingerprint[0]}, which cannot be pickled{failure}, and the import makes "
-            "another value"
+            f"it is {with_article(fingerprint[0])}, which cannot be pickled{failure}, and the "
+            "import makes another value"
         )
         is_users = ownership.is_user_class(type(value))
         if location.installed_level < DEPTH_MAX and _is_attributes_only(value):

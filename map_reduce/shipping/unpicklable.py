@@ -14,7 +14,7 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.errors import shortened, shown
+from map_reduce.errors import shortened, shown, with_article
 from map_reduce.pickling import shared_objects
 from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
@@ -239,4 +239,4 @@ def _type_name(value: Any) -> str:
 
 def _with_article(value: Any) -> str:
     name = _type_name(value)
-    return name if name.startswith("a ") else f"a {name}"
+    return name if name.startswith("a ") else with_article(name)

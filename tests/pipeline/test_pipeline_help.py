@@ -40,12 +40,14 @@ def test_probes_find_nothing(read, name):
 
 def test_the_advice_fits_the_methods(read):
     assert not {*ADVICE} & {*METHODS}
-    names = {"reducers": reducers, "function": str, "other": read([])}
+    names = {"reducers": reducers, "pipeline": read([]), "function": str, "other": read([])}
     for advice in {*ADVICE.values()}:
         for call in ast.walk(ast.parse(advice)):
             if isinstance(call, ast.Call) and isinstance(call.func, ast.Name | ast.Attribute):
                 name = getattr(call.func, "id", None) or call.func.attr
-                if name in ("function", "float", "values", "quantile"):
+                if ast.unparse(call.func) == "functools.reduce":
+                    continue
+                if name in ("function", "float", "values", "quantile", "dict", "enumerate"):
                     continue
                 arguments = ast.unparse(call).removeprefix(ast.unparse(call.func))
                 method = getattr(read([]), name)

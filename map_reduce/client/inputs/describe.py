@@ -38,6 +38,7 @@ from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
     InputTypeError,
+    with_article,
 )
 from map_reduce.files import Csv, Files
 from map_reduce.messages import Rows, TextFormat
@@ -135,8 +136,8 @@ def describe_input(
         return ItemInput(frame, keyed=False, length=len(frame))
     if method := lazy_frame_method(data):
         raise InputTypeError(
-            f"the input is a {type(data).__name__}, whose rows are not calculated yet; pass the "
-            f"result of its {method}()"
+            f"the input is {with_article(type(data).__name__)}, whose rows are not calculated "
+            f"yet; pass the result of its {method}()"
         )
     if isinstance(data, Mapping):
         return ItemInput(data.items(), keyed=True, length=len(data))

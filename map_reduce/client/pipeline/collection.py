@@ -33,7 +33,7 @@ from map_reduce.client.pipeline.arguments import (
 from map_reduce.client.pipeline.frames import on_frames
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown
+from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown, with_article
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options, check_combiner, check_options
 
@@ -525,9 +525,14 @@ class Pipeline(Actions[T_co]):
 
         Args:
             reduce: a function as for ``startup``, one of :mod:`map_reduce.reducers`, or a dict of
-                them, whose result is a dict with the same names.
+                them, whose result is a dict with the same names. Unlike in Spark, it is not a
+                function of two values.
             combine: as for ``startup``.
         """
+        from map_reduce.client.pipeline.reducing import check_not_a_fold
+
+        check_not_a_fold(reduce)
+        check_not_a_fold(combine)
         name = name_call("reduce_by_key", reduce)
         reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
         if combine is not None:
@@ -729,11 +734,13 @@ class Pipeline(Actions[T_co]):
         """Return the pipeline with one more step, which can also take the items of ``other``."""
         inputs, options = [self._step], self._options
         if other is not ...:
-            if not isinstance(other, Pipeline) or other._runner.session is not self._runner.session:
+            if not isinstance(other, Pipeline):
                 raise ConfigError(
-                    f"{name} needs a pipeline of the same ServerInterface, not {shown(other)}; "
-                    "make one with server.read(data)"
+                    f"{name} needs a pipeline, not {with_article(type(other).__name__)}; make one "
+                    "with server.read(data)"
                 )
+            if other._runner.session is not self._runner.session:
+                raise ConfigError(f"{name} needs a pipeline of the same ServerInterface")
             inputs.append(other._step)
             options = merge_options(options, other._options)
         step = kind(name, find_user_line(), tuple(inputs), *fields)

@@ -1,6 +1,9 @@
-"""Says what to write instead of the methods that people know from Spark, Dask and pandas."""
+"""Says what to write instead of the methods that people know from other libraries."""
 
 from __future__ import annotations
+
+from map_reduce.errors import shown
+from map_reduce.job import Options
 
 _AGGREGATES = {
     "sum": "sum",
@@ -14,7 +17,10 @@ _AGGREGATES = {
 }
 
 _NAMES = {
-    "reduceByKey foldByKey aggregateByKey combineByKey foldby": "reduce_by_key(reducers.sum)",
+    "reduceByKey": "reduce_by_key(reducers.sum) or "
+    "reduce_by_key(lambda key, values: functools.reduce(function, values))",
+    "foldByKey aggregateByKey combineByKey foldby": "reduce_by_key(reducers.mean) or "
+    "reduce_by_key(lambda key, values: functools.reduce(function, values, initial))",
     "groupby groupBy": 'group_by("city") or aggregate("city", total=("amount", reducers.sum))',
     "groupByKey": "reduce_by_key(reducers.collect)",
     "agg": 'aggregate("city", total=("amount", reducers.sum))',
@@ -27,6 +33,10 @@ _NAMES = {
     "apply": "map(function)",
     "starmap": "map(lambda item: function(*item))",
     "mapValues": "map(lambda pair: (pair[0], function(pair[1])))",
+    "keys": "map(lambda pair: pair[0])",
+    "values": "map(lambda pair: pair[1])",
+    "collectAsMap": "dict(pipeline.collect())",
+    "zipWithIndex": "((item, index) for index, item in enumerate(pipeline))",
     "keyBy": "map(lambda item: (function(item), item))",
     "pluck": 'map(lambda row: row["city"])',
     "foreach": "map(function).count()",
@@ -74,3 +84,25 @@ _NAMES = {
 
 ADVICE = {name: advice for names, advice in _NAMES.items() for name in names.split()}
 """For each foreign name, the calls that do the same here."""
+
+_SERVER_NAMES = {
+    "starmap": "list(server.map(lambda item: function(*item), items))",
+    "imap": "server.map(function, items)",
+    "imap_unordered": "server.map(function, items, ordered=False)",
+    "map_async": "server.read(items).map(function).start()",
+    "submit apply_async": "server.executor().submit(function, item)",
+    "parallelize from_sequence": "server.read(items)",
+    "textFile read_text": 'server.read("data.txt")',
+}
+
+SERVER_ADVICE = {name: advice for names, advice in _SERVER_NAMES.items() for name in names.split()}
+"""The same for the methods of a pool, an executor or a Spark context."""
+
+
+def advise_on_keyword(name: str, value: object) -> str:
+    """Return what to do about a keyword that ``server.map`` does not have; "" if it is unknown."""
+    if name in ("chunksize", "batch_size"):
+        return "leave it out: the size of batches adapts to the time that the calls take"
+    if name in Options.__struct_fields__:
+        return f"write options=Options({name}={shown(value)})"
+    return ""

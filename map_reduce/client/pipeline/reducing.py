@@ -1,4 +1,8 @@
-"""Folds the items of a pipeline into one value. Tasks fold their parts, as combiners."""
+"""Folds the items of a pipeline into one value. Tasks fold their parts, as combiners.
+
+``reduce`` takes a function of two values, and ``reduce_by_key`` one of a key and its values. People
+confuse them, so both are checked here.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,20 @@ from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
+from map_reduce.execution.error_text import names_two_values
 from map_reduce.execution.pipeline import folding, plan
+from map_reduce.util.bytecode import is_same_function
+from map_reduce.util.user_warnings import warn
+
+_SILENT_FOLDS: tuple[Callable[[Any, Any], Any], ...] = (
+    lambda a, b: a,
+    lambda a, b: b,
+    lambda a, b: a * b,
+    lambda a, b: b * a,
+    lambda a, b: a or b,
+    lambda a, b: a and b,
+)
+"""Functions of two values that raise no error for a key and a list."""
 
 
 def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps.Step:
@@ -46,6 +63,27 @@ def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]
             "reduce got no items; give it the result for this case, as in reduce(f, initial=0)"
         )
     return copy.deepcopy(initial[0])
+
+
+def check_not_a_fold(function: Any) -> None:
+    """Warn if a function of ``reduce_by_key`` seems to be one of two values, as in Spark.
+
+    Raises:
+        FunctionError: it certainly is.
+    """
+    advice = (
+        "is called with a key and the list of its values, not with two values. Use one of "
+        "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values)"
+    )
+    name = name_call("reduce_by_key", function)
+    if getattr(function, "__module__", "") == "_operator" and function.__name__ != "call":
+        raise FunctionError(f"the function of {name} {advice}")
+    if (
+        inspect.isfunction(function)
+        and names_two_values(function.__code__)
+        and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
+    ):
+        warn(f"the function of {name} {advice}. If it is right, name its arguments key and values")
 
 
 def _advise(function: Any) -> str:

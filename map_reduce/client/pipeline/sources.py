@@ -18,7 +18,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
-from map_reduce.errors import InputError, shortened
+from map_reduce.errors import InputError, shortened, with_article
 from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
 from map_reduce.util.redaction import redact_links
@@ -183,4 +183,4 @@ def _describe(data: Any) -> str:
         return "items" if data.length is None else f"{data.length:,} items"
     length = f" of {len(data):,}" if isinstance(data, Sized) else ""
     kind = "array" if type(data).__name__ == "ndarray" else type(data).__name__
-    return f"{'an' if kind[0] in 'aeioAEIO' else 'a'} {kind}{length}"
+    return f"{with_article(kind)}{length}"

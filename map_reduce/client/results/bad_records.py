@@ -86,6 +86,7 @@ class BadRecords:
                 return encode(repr(value))
 
         try:
+            os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
             with open(path, "w", encoding="utf-8", errors="backslashreplace") as file:
                 for bad in self:
                     fields = (f'"{name}": {encode_field(getattr(bad, name))}' for name in names)

@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
-from map_reduce.errors import shown
+from map_reduce.errors import shown, with_article
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.shuffle.keys import PLAIN
@@ -356,8 +356,8 @@ def iterate_results(results: Any) -> Iterator[Any]:
         if is_table:
             advice = "a list of items, or a frame of pandas, Polars or Arrow that is not lazy"
         raise TypeError(
-            f"the function returned {shown(results)}, a {type(results).__name__}, and its {parts} "
-            f"would become the items. Return {advice}"
+            f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
+            f"its {parts} would become the items. Return {advice}"
         )
     if not (hasattr(results, "__iter__") or hasattr(results, "__getitem__")):
         raise TypeError(

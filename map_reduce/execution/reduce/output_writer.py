@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
-from map_reduce.errors import MapReduceError, ReduceError
+from map_reduce.errors import MapReduceError, ReduceError, with_article
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.reduce.formatting import FormattingReduce
@@ -173,7 +173,7 @@ def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -
             return UserCodeFailure(
                 ReduceError,
                 f"from reduce, for key {format_value(key)}: {format_value(value)}",
-                f"reduce returned a {type(value).__name__}, which cannot be sent to "
+                f"reduce returned {with_article(type(value).__name__)}, which cannot be sent to "
                 f"another process ({reason}); return plain data, such as a number, a str, "
                 "a list or a dict",
                 unpicklable=True,

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
-from map_reduce.errors import ReduceError
+from map_reduce.errors import ReduceError, with_article
 from map_reduce.execution.bad_record_file import TaskInput
 from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.error_text import describe_key, sanitize_text
@@ -105,7 +105,8 @@ class SkippingReduce:
                 and type(result) not in SCALARS
                 and (reason := pickling_error(result))
             ):
-                headline = f"the result, a {type(result).__name__}, cannot be pickled: {reason}"
+                kind = with_article(type(result).__name__)
+                headline = f"the result, {kind}, cannot be pickled: {reason}"
                 raise reduce_failure(key, None, headline)
         except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
             bad_records.restore_counters(counters)

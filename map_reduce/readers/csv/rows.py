@@ -392,10 +392,12 @@ class CsvReader:
             return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
-            advice = (
-                f"{'It may be a remark' if len(row) == 1 else cause}: correct the file, or leave "
-                'such lines out with Options(on_bad_record="skip:10") or --on-bad-record skip:10'
-            )
+            advice = "It may be a remark" if len(row) == 1 else cause
+            if not self._lines.keep_bad:
+                advice += (
+                    ": correct the file, or leave such lines out with "
+                    'Options(on_bad_record="skip:10") or --on-bad-record skip:10'
+                )
             if len(row) == 1 or number > HEADER_LINES_MAX:
                 return advice
             return f"{advice}. If the table begins here, pass Csv(…, skip_lines={number})"

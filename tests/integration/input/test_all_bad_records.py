@@ -57,8 +57,10 @@ def test_lines_and_keys_are_saved(server, tmp_path):
     assert key == SkippedRecord([2, 4], 0, [2, 4], "", None, "reduce", *error)
     rows = [*map(json.loads, (tmp_path / "bad.jsonl").read_text().splitlines())]
     assert [(row["key"], row["error"]) for row in rows][2] == (0, error[1])
+    job.save_bad_records(tmp_path / "new" / "folder" / "bad.jsonl")
+    assert (tmp_path / "new/folder/bad.jsonl").read_text() == (tmp_path / "bad.jsonl").read_text()
     with pytest.raises(OutputError, match="cannot be saved"):
-        job.save_bad_records(tmp_path / "none" / "bad.jsonl")
+        job.save_bad_records(path / "bad.jsonl")
 
 
 def test_items_of_all_stages_are_the_next_input(server):

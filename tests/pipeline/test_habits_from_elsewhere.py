@@ -1,0 +1,154 @@
+"""Code that was written for Spark, pandas or a pool gets a message that says what to write."""
+
+import functools
+import operator
+import warnings
+
+import pytest
+
+from map_reduce import Csv, Options, ServerInterface, reducers
+from map_reduce.cli.output import check_bad_records_file
+from map_reduce.client.pipeline.foreign_names import ADVICE, SERVER_ADVICE
+from map_reduce.errors import (
+    ConfigError,
+    FunctionError,
+    InputError,
+    MapReduceWarning,
+    OutputError,
+    ReduceError,
+)
+
+PAIRS = [(2, 3), (2, 4)]
+FOLD = r"functools\.reduce\(function, values\)"
+
+
+def keep_first(v1, v2):
+    """A docstring changes nothing."""
+    return v1
+
+
+@pytest.mark.parametrize("functions", [[operator.mul], [reducers.collect, operator.add]])
+def test_a_function_of_operator_is_no_reducer(read, functions):
+    with pytest.raises(FunctionError, match=FOLD):
+        read(PAIRS).reduce_by_key(*functions)
+
+
+@pytest.mark.parametrize("function", [lambda a, b: a, lambda x, y: x * y, keep_first])
+def test_a_function_of_two_values_that_would_not_fail_gets_a_warning(read, function):
+    with pytest.warns(MapReduceWarning, match=FOLD) as caught:
+        read(PAIRS).reduce_by_key(function)
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize(
+    ("function", "result"),
+    [(lambda a, b: sum(b), 7), (lambda x, y: y[0], 3), (lambda key, values: key, 2)],
+)
+def test_a_right_reducer_gets_no_warning(read, function, result):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        assert read(PAIRS).reduce_by_key(function).collect() == [(2, result)]
+
+
+@pytest.mark.parametrize("key", ["a", ""])  # a TypeError, and an IndexError
+def test_a_function_of_two_values_fails_with_a_hint(read, key):
+    pairs = read([(key, (5, 1)), (key, (7, 1))])
+    with pytest.raises(ReduceError, match=FOLD):
+        pairs.reduce_by_key(lambda a, b: (a[0] + b[0], a[1] + b[1])).collect()
+
+
+def test_other_functions_of_two_values_fail_without_that_hint(read):
+    def divide(a, b):
+        return a / b
+
+    for run in (
+        read(PAIRS).reduce_by_key(lambda key, values: divide(key, 0)).collect,
+        lambda: read([1, 0]).reduce(divide),
+    ):
+        with pytest.raises(ZeroDivisionError) as caught:
+            run()
+        assert "functools" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "result"),
+    [
+        ("keys", [2, 2]),
+        ("values", [3, 4]),
+        ("zipWithIndex", [((2, 3), 0), ((2, 4), 1)]),
+        ("aggregateByKey", [(2, 120)]),
+    ],
+)
+def test_the_advice_gives_the_answer_of_spark(read, name, result):
+    advice = ADVICE[name].rpartition(" or ")[2]
+    code = advice if "pipeline" in advice else f"pipeline.{advice}"
+    names = {"functools": functools, "function": operator.mul, "initial": 10}
+    assert list(eval(code, {**names, "pipeline": read(PAIRS)})) == result
+
+
+def test_a_pipeline_does_not_pass_for_a_mapping_or_a_sequence(read):
+    """So it has neither ``keys`` nor ``__getitem__``, not even to give advice."""
+    assert dict(read(PAIRS)) == {2: 4}
+    assert pytest.importorskip("pyarrow").array(read([1, 2])).to_pylist() == [1, 2]
+
+
+def test_a_method_of_a_pool_says_what_to_write(server):
+    assert not {*SERVER_ADVICE} & {*dir(server)}
+    with pytest.raises(AttributeError, match="no attribute 'starmap'; write ") as caught:
+        server.starmap(pow, PAIRS)
+    advice = str(caught.value).partition("write ")[2]
+    assert eval(advice, {"server": server, "function": pow, "items": PAIRS}) == [8, 16]
+
+
+@pytest.mark.parametrize(
+    ("keyword", "text"),
+    [
+        ("chunksize", "leave it out"),
+        ("cache", r"write options=Options\(cache=True\)"),
+        ("nonsense", "unexpected keyword argument 'nonsense'"),
+    ],
+)
+def test_an_unknown_keyword_of_map(server, keyword, text):
+    with pytest.raises(TypeError, match=text):
+        server.map(str, [1], **{keyword: True})
+
+
+@pytest.mark.parametrize(
+    ("address", "text"),
+    [(4, r'ServerInterface\("embedded", slots=4\)'), (object(), "^an object is not a cluster")],
+)
+def test_a_first_argument_that_is_no_cluster(address, text):
+    with pytest.raises(ConfigError, match=text):
+        ServerInterface(address)
+
+
+def test_a_join_with_a_frame_names_its_type(read):
+    frame = pytest.importorskip("pandas").DataFrame({"id": [1, 2]})
+    with pytest.raises(ConfigError, match=r"not a DataFrame; make one with server\.read"):
+        read([{"id": 1}]).join(frame, on="id")
+
+
+def test_skipping_is_advised_only_if_it_is_off(read, tmp_path):
+    path = tmp_path / "rows.csv"
+    path.write_text("a,b\n1,2\n1,2,3\n4,5\n")
+    with pytest.raises(InputError, match="skip:10"):
+        read(Csv(path)).collect()
+    with pytest.warns(MapReduceWarning, match="needs quotes") as caught:
+        read(Csv(path), options=Options(on_bad_record="skip:10")).collect()
+    assert "skip:10" not in str(caught[0].message)
+
+
+def test_the_shell_accepts_a_new_folder_for_bad_records(letters, tmp_path):
+    for path in (letters, tmp_path / "new" / "folder" / "bad.jsonl"):
+        check_bad_records_file(str(path))
+    for path in (tmp_path, letters / "bad.jsonl"):
+        with pytest.raises(OutputError, match="cannot be written"):
+            check_bad_records_file(str(path))
+
+
+def test_the_title_of_a_pipeline_names_its_input_once(server, letters):
+    job = server.read(letters).map(len).start()
+    (title,) = (info.title for info in server.jobs() if info.id == job.id)
+    job.result()
+    assert title.startswith("map(len)")
+    assert title.count("letters.txt") == 1
