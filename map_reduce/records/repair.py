@@ -12,6 +12,7 @@ One thread runs the rounds. The decisions are made in ``repair_plan.py`` and ``t
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 import time
@@ -87,6 +88,7 @@ class RecordRepair:
         members_max: how many members a record should have.
         gone_after_s: how long a replica must have been away.
         place_of: returns a replica's last known address; FindReplicas updates it.
+        nodes_expected: returns how many nodes the ring should have. With fewer, no record shrinks.
     """
 
     def __init__(
@@ -102,7 +104,9 @@ class RecordRepair:
         buried_max: int = NAMES_MAX,
         pause_s_max: float = RECORD_PAUSE_S_MAX,
         place_of: Callable[[Replica], Address] = lambda replica: replica.address,
+        nodes_expected: Callable[[], float] = lambda: math.inf,
     ) -> None:
+        self._nodes_expected = nodes_expected
         self._place_of = place_of
         self._execute = carry_out
         self._own = own
@@ -208,7 +212,8 @@ class RecordRepair:
         except ClusterError as error:
             log.info("the members for record %s could not be found: %s", held.name, error)
             return
-        members = self._planner.wanted(held, self._tracker.gone, candidates)
+        whole_ring = len(ring) if len(ring) >= self._nodes_expected() else None
+        members = self._planner.wanted(held, self._tracker.gone, candidates, whole_ring)
         if members is None:
             return
         if (yield from self._reconfigure(held, members)):

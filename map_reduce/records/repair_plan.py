@@ -15,10 +15,11 @@ A replica counts as **gone** (:class:`ReplicaTracker`) if
 This is a guess, as always between computers. A wrong one costs a needless replacement: the replica
 is then a former member with old knowledge, which is harmless.
 
-A record never shrinks: without new candidates, gone members stay, and count again if they return.
+Without new candidates, gone members stay, and count again if they return. A record shrinks only if
+the ring expects no node back: a member that never returns only makes the majority harder to reach.
 It grows up to ``members_max`` as soon as there are nodes, so a record created on a ring of one
-survives its first node. It grows to odd numbers: four members tolerate no more losses than three,
-and cost one more request.
+survives its first node. It grows and shrinks to odd numbers: four members tolerate no more losses
+than three, and cost one more request.
 """
 
 from __future__ import annotations
@@ -145,18 +146,27 @@ class ReconfigurationPlanner:
         return len(state.configs) == 2 or len(last) < wanted or any(map(gone, last))
 
     def wanted(
-        self, held: Held, gone: Callable[[Replica], bool], candidates: Sequence[Replica]
+        self,
+        held: Held,
+        gone: Callable[[Replica], bool],
+        candidates: Sequence[Replica],
+        whole_ring: int | None = None,
     ) -> Config | None:
         """The members that the record should get; None if this node has nothing to do yet.
 
-        ``candidates``: live replicas, the preferred ones first.
+        Args:
+            candidates: live replicas, the preferred ones first.
+            whole_ring: the number of nodes in the ring; None if it expects more.
         """
         state = held.state
         assert state is not None
         last = state.configs[-1]
         lost = [replica for replica in last if gone(replica)]
         target = next_config(last, lost, candidates, self._members_max)
-        if len(target) > len(last):
+        present = [replica for replica in target if replica not in lost]
+        if lost and len(present) == whole_ring:  # so no further candidate exists
+            target = tuple(present[: round_down_to_odd(len(present))])
+        elif len(target) > len(last):
             target = target[: max(len(last), round_down_to_odd(len(target)))]
         if len(state.configs) == 1 and set(target) == set(last):
             self._turns.pop(held.name, None)

@@ -141,6 +141,7 @@ class ClusterServices:
             buried_max=config.deleted_jobs_max,
             rng=random.Random(),
             place_of=records.place_of,
+            nodes_expected=lambda: self.node_counter.last.wanted,
         )
 
     def start_repair(self, closers: ExitStack) -> None:

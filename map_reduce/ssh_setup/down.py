@@ -90,10 +90,13 @@ def _remove_hosts(
         if in_use is not None and in_use.cluster_id == deployment.cluster_id:
             use_cluster(deployment, Path(in_use.certs_folder))
         if staying := [host for host in listening if host.name not in fleet.hosts]:
-            has_left = name in fleet.facts
-            if problems := await_health(deployment, staying, wait_s, show, complete=has_left):
+            is_whole = len(listening) == len(rest)  # else accepting would hide another loss
+            complete = name in fleet.facts or (is_whole and bool(fleet.running))
+            if problems := await_health(
+                deployment, staying, wait_s, show, complete=complete, accept=is_whole
+            ):
                 return [*problems, f"{name} is removed; map-reduce ring shows the others"]
-            if len(listening) == len(rest):  # else the loss of another node would be hidden
+            if is_whole:
                 accept_nodes(deployment, staying)
     return []
 

@@ -38,11 +38,14 @@ def await_health(
     show: Callable[[str], None],
     *,
     complete: bool,
+    accept: bool,
 ) -> list[str]:
     """Wait until these hosts are a healthy ring; return the problems that remain.
 
     Args:
         complete: also wait for all copies, so that the ring can lose a node.
+        accept: whether all other nodes are gone for good. If records lack members, the ring is
+            told so, because they keep a member for as long as its node is expected back.
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
     until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
@@ -52,6 +55,9 @@ def await_health(
             try:
                 session = session or stack.enter_context(_open_session(deployment, hosts))
                 report = collect_ring_report(session, addresses)
+                if accept and report.records.short and not diagnose_ring(report, len(hosts)):
+                    _send_accept(session)
+                    accept = False
             except ClusterError as error:
                 findings = [Finding("ring", "", str(error))]
             else:
@@ -79,8 +85,12 @@ def _describe(finding: Finding) -> str:
 def accept_nodes(deployment: Deployment, hosts: Sequence[SshHost]) -> None:
     """Tell the ring of these hosts to stop expecting nodes that are gone. Raises ClusterError."""
     with _open_session(deployment, hosts) as session:
-        for member in session.members():
-            send_admin_request(session, member, AcceptNodes(), "ring --accept")
+        _send_accept(session)
+
+
+def _send_accept(session: Session) -> None:
+    for member in session.members():
+        send_admin_request(session, member, AcceptNodes(), "ring --accept")
 
 
 def use_cluster(deployment: Deployment, certs: Path) -> None:

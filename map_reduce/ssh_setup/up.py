@@ -78,10 +78,9 @@ class Rollout:
         self._show("waiting until the ring is healthy")
         if problems := self._restart_outdated():
             return problems
-        is_whole = len(fleet.running) == len(self._deployment.hosts)
-        if problems := self._await_health(complete=is_whole):
+        if problems := self._await_health(complete=self._is_whole):
             return problems
-        if is_whole:  # the ring can still expect hosts that were replaced or removed
+        if self._is_whole:  # the ring can still expect hosts that were replaced or removed
             accept_nodes(self._deployment, self._running_hosts())
         count = len(fleet.running)
         self._show(
@@ -302,6 +301,12 @@ class Rollout:
         names = sorted(self._fleet.running, key=lambda name: (name in self._fleet.failures, name))
         return [self._fleet.hosts[name] for name in names]
 
+    @property
+    def _is_whole(self) -> bool:
+        return len(self._fleet.running) == len(self._deployment.hosts)
+
     def _await_health(self, *, complete: bool) -> list[str]:
-        hosts = self._running_hosts()
-        return await_health(self._deployment, hosts, self._wait_s, self._show, complete=complete)
+        hosts, accept = self._running_hosts(), self._is_whole
+        return await_health(
+            self._deployment, hosts, self._wait_s, self._show, complete=complete, accept=accept
+        )

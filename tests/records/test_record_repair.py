@@ -171,6 +171,35 @@ def test_a_record_of_a_ring_of_one_grows_with_the_ring():
         assert ring.client.read(record).value == b"kept"
 
 
+def test_a_record_shrinks_once_its_lost_member_is_not_expected_back():
+    with RecordRing(3) as ring:
+        record = ring.record(members=3)
+        write(ring, record, b"kept")
+        await_all(ring.nodes)
+        ring.lose(ring.nodes[0])
+        ring.look(3 * GONE_AFTER_S)
+        assert members(ring, record) == record.members
+        ring.accept()
+        ring.look(4 * repair_plan.TURN_S)
+        assert members(ring, record) == (ring.nodes[0].own.me,)
+
+
+@pytest.mark.parametrize("index", [0, -1])
+def test_a_record_outlives_the_removal_of_all_nodes_but_one(index):
+    with RecordRing(5, members_max=5) as ring:
+        record = ring.record(members=5)
+        write(ring, record, b"kept")
+        await_all(ring.nodes)
+        for size in (3, 3, 1, 1):
+            ring.nodes[index].care.leave(10)
+            ring.lose(ring.nodes[index])
+            ring.accept()
+            ring.look(GONE_AFTER_S + 6 * repair_plan.TURN_S)
+            assert len(members(ring, record)) == size
+            assert set(members(ring, record)) <= {node.own.me for node in ring.nodes}
+        assert ring.client.read(record).value == b"kept"
+
+
 def test_a_change_that_somebody_left_half_done_is_finished(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")

@@ -119,6 +119,13 @@ def test_only_members_that_are_gone_are_replaced():
     assert alone is None  # nobody new to be had: the gone stay
 
 
+def test_a_record_does_not_shrink_while_a_node_of_the_ring_could_replace_the_lost_member():
+    held, gone = holding(N[:3]), lambda one: one == N[0]
+    assert make_care().wanted(held, gone, [N[2]], whole_ring=2) == (N[1],)
+    assert make_care().wanted(held, gone, [N[2]], whole_ring=3) is None  # the third was silent
+    assert make_care().wanted(held, gone, N[2:4], whole_ring=3) == tuple(N[1:4])
+
+
 def test_members_take_turns():
     clock = Clock()
     gone = {N[0]}.__contains__

@@ -53,6 +53,7 @@ class RecordNode:
             gone_after_s=GONE_AFTER_S,
             rng=random.Random(number),
             place_of=self.records.place_of,
+            nodes_expected=lambda: ring.nodes_expected,
         )
         self.transport.serve(self.heard)
 
@@ -85,6 +86,7 @@ class RecordRing:
         self._make_store = make_store
         self.network = MemoryNetwork()
         self.nodes: list[RecordNode] = []
+        self.nodes_expected = 0
         for number in range(1, size + 1):
             self.add(number)
         self._transport = MemoryTransport(self.network)
@@ -95,12 +97,17 @@ class RecordRing:
         """A node more, as the last one of every lookup."""
         node = RecordNode(self, number, self._make_store(number))
         self.nodes.append(node)
+        self.nodes_expected = max(self.nodes_expected, len(self.nodes))
         return node
 
     def lose(self, node: RecordNode) -> None:
         """A node dies, and the ring has noticed."""
         self.nodes.remove(node)
         node.close()
+
+    def accept(self) -> None:
+        """The lost nodes are no longer expected back."""
+        self.nodes_expected = len(self.nodes)
 
     def look(self, span_s: float) -> None:
         """Time passes, in which every node looks after its records every few seconds."""
