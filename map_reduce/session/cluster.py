@@ -102,6 +102,8 @@ class Session:
         self.python = python
         self.flags = ""
         """The flags from :func:`flags_for` for this cluster."""
+        self.is_tunnelled = False
+        """Whether it has connected through ssh, so that a loopback address is another machine's."""
         self.is_quiet = False
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
@@ -458,8 +460,7 @@ def connect_to_location(
         tunnel = Tunnel(location.route, location.addresses)
     transport = PyroTransport(own_credentials, packing=packing, dialer=tunnel)
     try:
-        if tunnel is not None:
-            tunnel.open()
+        login = None if tunnel is None else tunnel.open()
         session = connect(location.addresses, transport, silent_s_max)
     except BaseException as error:  # Ctrl-C, too, must not leave connections and threads behind
         transport.close()
@@ -471,6 +472,7 @@ def connect_to_location(
             location, address, folder, packing=packing, silent_s_max=silent_s_max
         )
     session.flags = flags_for(address, certs)
+    session.is_tunnelled = login is not None
     if isinstance(own_credentials, Certificates):
         session.certificate_name = own_credentials.loaded.own.name
     return session

@@ -57,6 +57,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         is_open=True,
         is_closed=False,
         is_embedded=False,
+        is_tunnelled=False,
         entries=(Address("127.0.0.1", 9),),
         check_usable=lambda: None,
         hold_s_max=lambda waited_s: HOLD_S_MAX,
@@ -154,6 +155,13 @@ def test_a_transfer_is_repeated_if_the_nodes_are_on_other_machines(clock, monkey
     job._session.entries = (Address("127.0.0.1", 9),)
     with pytest.raises(Unreachable):
         outage.despite_outage(job._session, job._monitor._poller.status)
+
+
+def test_a_loopback_address_behind_ssh_is_on_another_machine(clock):
+    job = make_remote_job(clock, 10 * CLUSTER_SILENT_S)
+    job._session.entries, job._session.is_tunnelled = (Address("127.0.0.1", 9),), True
+    job.wait()
+    assert clock.now_s > 10 * CLUSTER_SILENT_S
 
 
 def test_a_waiting_client_warns_once_of_missing_nodes(

@@ -77,7 +77,8 @@ def despite_outage(session: Session, call: Callable[[], T]) -> T:
 
 
 def _is_elsewhere(session: Session) -> bool:
-    return not session.is_embedded and not all(entry.is_loopback for entry in session.entries)
+    is_local = session.is_embedded or all(entry.is_loopback for entry in session.entries)
+    return session.is_tunnelled or not is_local
 
 
 def _is_cut_off(session: Session) -> bool:
