@@ -144,3 +144,8 @@ class OsFolder:
 
     def close(self) -> None:
         self._lock.close()
+
+
+def list_missing_folders(path: Path) -> list[Path]:
+    """Return the folder and those above it, as far as they do not exist."""
+    return [folder for folder in (path, *path.parents) if not os.path.lexists(folder)]

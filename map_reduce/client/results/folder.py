@@ -25,6 +25,7 @@ from map_reduce.client.results.publishing import (
     unmarked_error,
 )
 from map_reduce.errors import OutputError
+from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
     from map_reduce.client.results.staged_files import ReachableFile
@@ -47,11 +48,17 @@ class FolderDestination:
         return str(self._path)
 
     def check(self) -> None:
-        """Check what the folder has, after deleting the files of an interrupted save."""
+        """Check what the folder has, after deleting the files of an interrupted save. If it is
+        missing, only check that it can be made, since the run can still be refused."""
         if self._path.is_file():
             raise is_file_error(self)
         with self._translating_errors():
-            self._path.mkdir(parents=True, exist_ok=True)
+            if missing := list_missing_folders(self._path):
+                trial = missing[-1].parent / f".trial-{os.urandom(8).hex()}"
+                trial.mkdir()
+                trial.rmdir()
+                self.earlier = []
+                return
             names = os.listdir(self._path)
             if MANIFEST in names:
                 with self._locked_manifest() as manifest:
@@ -64,7 +71,9 @@ class FolderDestination:
 
     def __enter__(self) -> FolderDestination:
         self.check()
-        self._lock()
+        with self._translating_errors():
+            self._path.mkdir(parents=True, exist_ok=True)
+            self._manifest = self._cleanup.enter_context(self._locked_manifest())
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -145,10 +154,6 @@ class FolderDestination:
             paths.append((self._path / match[0]).rename(self._path / name))
             counts[folder] += 1
         return paths
-
-    def _lock(self) -> None:
-        with self._translating_errors():
-            self._manifest = self._cleanup.enter_context(self._locked_manifest())
 
     def _note_leftovers(self, names: Sequence[str]) -> None:
         """Write into the manifest which files must go if the save ends now."""

@@ -32,13 +32,6 @@ class LocalFile(FolderDestination):
         super().check()
         self._remove_folder()
 
-    def __enter__(self) -> LocalFile:
-        self.check()
-        with self._translating_errors():
-            self._path.mkdir(exist_ok=True)
-        self._lock()
-        return self
-
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)
         self._remove_folder()

@@ -22,6 +22,7 @@ from map_reduce.errors import InputError, OutputError
 from map_reduce.execution.pipeline.staging import TOKEN, StagedFile
 from map_reduce.messages import Storage
 from map_reduce.readers.storage.local import is_address
+from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.store import RemoteStore
@@ -85,10 +86,13 @@ def _open_store(address: str, storage: Storage) -> RemoteStore:
 def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]:
     """Make a staging folder with its token, and yield its path or address; "" if that fails.
 
-    Those of killed scripts are removed first. The caller removes the new one.
+    Those of killed scripts are removed first. The caller removes the new one. After an error, the
+    local folders that were made for it are removed if they are empty.
     """
     folder = f"{destination}/.staging-{int(time.time())}-{os.urandom(12).hex()}"
-    with contextlib.ExitStack() as locks:
+    missing = [] if is_address(folder) else list_missing_folders(Path(destination))
+    with contextlib.ExitStack() as undo, contextlib.ExitStack() as locks:
+        undo.callback(_remove_if_empty, missing)
         try:
             if is_address(folder):
                 _make_in_store(folder, storage, mode)
@@ -99,9 +103,17 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
             remove_staging(folder, storage)
             folder = ""
         yield folder
+        undo.pop_all()
+
+
+def _remove_if_empty(folders: list[Path]) -> None:
+    for folder in folders:
+        with contextlib.suppress(OSError):  # it has files, or could not be made
+            folder.rmdir()
 
 
 def _make_on_disk(folder: Path, mode: str, locks: contextlib.ExitStack) -> None:
+    folder.parent.mkdir(parents=True, exist_ok=True)
     for other in folder.parent.iterdir():
         if STAGING.fullmatch(other.name) and _is_abandoned_on_disk(other, mode):
             remove_staging(str(other), Storage())

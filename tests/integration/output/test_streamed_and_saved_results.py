@@ -184,7 +184,7 @@ def test_a_result_that_the_format_cannot_hold_fails_at_its_key_or_is_left_out(se
     ) as raised:
         job.save(tmp_path / "fails")
     assert isinstance(raised.value, ReduceError)
-    assert not [*(tmp_path / "fails").iterdir()]
+    assert not (tmp_path / "fails").exists()
     options = Options(on_bad_record="skip:1")
     job = server.startup(TEXT, fields, some, save_as="jsonl", options=options)
     found = dict(map(json.loads, together(job.save(tmp_path / "skips")).splitlines()))
