@@ -15,6 +15,7 @@ from map_reduce.errors import BlockMissingError, JobError
 from map_reduce.jobs.master.specification import decode_specification
 from map_reduce.messages import JobStatus, Split, get_split_bytes
 from map_reduce.session.cluster import Session
+from map_reduce.util import advice
 
 
 class AttachedDataset(JobHandle[Any, Any]):
@@ -48,10 +49,13 @@ class AttachedDataset(JobHandle[Any, Any]):
         if self._monitor.is_released:
             raise JobError(f"dataset {self.id} was released; store it again")
         if self._splits is None:
+            from map_reduce.server.discovery import find_origin  # late: an embedded node needs none
+
+            upgrade = advice.upgrade_nodes(find_origin(self._session.entries))
             raise JobError(
                 f"{short_id(self.id)} is a dataset of an earlier version of map-reduce, which only "
-                "the program that stored it can read. Upgrade that program and the nodes, and "
-                "store the dataset again"
+                "the program that stored it can read. Store the dataset again with this version. "
+                f"If the nodes are older too, first {upgrade}"
             )
         return RingInput(self._splits, (), self.fetch_block)
 

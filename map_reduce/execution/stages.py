@@ -18,6 +18,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
 from map_reduce.messages.work import CheckWork, MapWork, StartAttempt
+from map_reduce.util import advice
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
@@ -101,7 +102,8 @@ def select_functions(
         return functions
     if not order.attempt.stage:
         raise ProtocolError(
-            f"the node {order.master} runs a version that has no pipelines; upgrade all nodes"
+            f"the node {order.master} runs a version that has no pipelines; "
+            + advice.upgrade_nodes(advice.own_origin())
         )
     sides = list(zip(order.side_inputs, local.side_inputs, strict=True))
     task = StageTask(

@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util import advice
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
@@ -246,7 +247,8 @@ def _set_locale(setting: str) -> None:
         locale.setlocale(locale.LC_ALL, setting or "C")
     except locale.Error:
         warn(
-            f"a node does not have the script's locale, {setting}. Install it on every node",
+            f"a node does not have the script's locale, {setting}. Install it "
+            + advice.on_machines(),
             of_process=True,
         )
 

@@ -20,6 +20,7 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.contact import contact_cluster
 from map_reduce.server.node_count import LastRing
 from map_reduce.transport.peers import Peers
+from map_reduce.util import advice
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +110,8 @@ class RingJoiner:
             seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
             if error.other_protocol:
-                raise Refused(f"cannot join {error}. Install one version on all nodes") from None
+                cure = advice.upgrade_nodes(advice.own_origin(), at_once=True)
+                raise Refused(f"cannot join {error}. For one version everywhere, {cure}") from None
             raise Refused(f"none of the nodes to join answers: {error}") from None
         self._check_compatible(seed, remote)
         return remote.cluster_id

@@ -28,6 +28,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.vitals import Vitals
 from map_reduce.transport.threads import DaemonThreadPool
+from map_reduce.util import advice
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
@@ -42,7 +43,6 @@ REQUESTS_MAX = 16
 REQUEST_S_MAX = 10.0
 
 TEXT = "text/plain; charset=utf-8"
-WITHOUT_CLIENT = "/metrics needs the package prometheus-client: run pip install prometheus-client"
 
 
 class LatestVitals:
@@ -109,7 +109,7 @@ class MonitoringServer:
     def __init__(self, at: Address) -> None:
         self._latest: LatestVitals | None = None
         if find_spec("prometheus_client") is None:
-            log.warning("%s", WITHOUT_CLIENT)
+            log.warning("%s", _describe_missing_client())
         self._server = WebServer(
             "metrics_address (MR_METRICS_ADDRESS)",
             at.host,
@@ -152,11 +152,16 @@ class MonitoringServer:
         return MonitoringResponse(status, "application/json", json.dumps(response).encode() + b"\n")
 
 
+def _describe_missing_client() -> str:
+    return f"/metrics needs the package prometheus-client: {advice.install('prometheus-client')}"
+
+
 def _metrics(vitals: Vitals | None, accept: str) -> MonitoringResponse:
     try:
         from map_reduce.server.metrics import exposition
     except ImportError:
-        return MonitoringResponse(HTTPStatus.NOT_IMPLEMENTED, TEXT, f"{WITHOUT_CLIENT}\n".encode())
+        reason = f"{_describe_missing_client()}\n"
+        return MonitoringResponse(HTTPStatus.NOT_IMPLEMENTED, TEXT, reason.encode())
     if vitals is None:
         return MonitoringResponse(
             HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n"

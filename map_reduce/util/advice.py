@@ -1,7 +1,7 @@
 """Says how to change the nodes of a cluster, in the way that fits how the cluster was made.
 
 The environments that ``up`` makes have no pip, and an embedded node has no "every node". So no
-other module words such advice. Each function returns a clause that can follow "To cure this, ".
+other module words such advice. Most functions return a clause that can follow "To cure this, ".
 
 A node and its workers know their cluster's *origin* from their environment: :func:`own_origin`. A
 client hears it from the nodes (``NodePackages``), or reads it in the cluster file if it cannot talk
@@ -46,9 +46,17 @@ _MATCH_PACKAGES: dict[ClusterOrigin, str] = {
 _SET_VARIABLE: dict[ClusterOrigin, str] = {
     "embedded": "set {0}",
     "local": "set {0} for `map-reduce cluster`",
-    "up": "run `map-reduce up --env {0}`",
+    "up": "run `map-reduce up {flags}`",
     "manual": "set {0} for every node",
     "engine": "set {0} for every worker of the engine",
+}
+
+_MACHINES: dict[ClusterOrigin, str] = {
+    "embedded": "on this machine",
+    "local": "on the machine on which `map-reduce cluster` runs",
+    "up": "on every host of `map-reduce up`",
+    "manual": "on every node",
+    "engine": "on every worker of the engine",
 }
 
 _UPGRADE: dict[ClusterOrigin, str] = {
@@ -90,13 +98,19 @@ def match_packages(origin: ClusterOrigin) -> str:
     return _MATCH_PACKAGES[origin]
 
 
-def set_variable(name: str) -> str:
-    """Say how to give an environment variable to this process."""
-    origin = own_origin()
-    advice = _SET_VARIABLE[origin].format(name)
-    if origin != "up" and looks_secret(name):
-        advice += ", and add its name to MR_WORKER_VARIABLES there, because it looks secret"
+def set_variable(*names: str) -> str:
+    """Say how to give environment variables to this process."""
+    origin, flags = own_origin(), " ".join(f"--env {name}" for name in names)
+    advice = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
+    if origin not in ("up", "embedded") and any(map(looks_secret, names)):
+        which = "its name" if len(names) == 1 else "their names"
+        advice += f", and add {which} to MR_WORKER_VARIABLES there, which lets secrets through"
     return advice
+
+
+def on_machines() -> str:
+    """Say where to change what this process needs of its machine, such as a file or a locale."""
+    return _MACHINES[own_origin()]
 
 
 def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:

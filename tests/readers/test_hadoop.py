@@ -200,5 +200,5 @@ def test_from_the_shell(server: Hadoop, files: Any, capfd: pytest.CaptureFixture
 
 
 def test_the_user_is_one_of_the_environment(server: Hadoop) -> None:
-    with pytest.raises(InputUnreadableError, match="set HADOOP_USER_NAME, here and on every node"):
+    with pytest.raises(InputUnreadableError, match="storage_options; set HADOOP_USER_NAME"):
         describe_input(Files(f"{server.address}/a.txt", storage_options={"user": "somebody"}))

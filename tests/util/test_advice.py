@@ -6,6 +6,8 @@ from typing import get_args
 
 import pytest
 
+from map_reduce.messages.splits import Storage
+from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.ssh_setup.agent import OWNER_VARIABLE
 from map_reduce.util import advice
 
@@ -27,6 +29,26 @@ def test_only_a_secret_name_has_to_be_listed(monkeypatch):
     assert "MR_WORKER_VARIABLES" in advice.set_variable("HF_TOKEN")
 
 
+@pytest.mark.parametrize(
+    ("origin", "scheme", "text"),
+    [
+        ("up", "s3", "`map-reduce up --env AWS_ACCESS_KEY_ID --env AWS_SECRET_ACCESS_KEY`"),
+        (
+            "up",
+            "hdfs",
+            "kinit on every host of `map-reduce up`, or run `map-reduce up --env HADOOP",
+        ),
+        ("up", "gs", "`map-reduce up --env NAME`"),
+        ("manual", "s3", "_KEY for every node, and add their names to MR_WORKER_VARIABLES"),
+        ("engine", "https", "~/.netrc on every worker of the engine"),
+        ("embedded", "s3", "or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for public data"),
+    ],
+)
+def test_a_store_that_denies_access_names_the_way_to_pass_keys(origin, scheme, text, monkeypatch):
+    monkeypatch.setenv(advice.ORIGIN_VARIABLE, origin)
+    assert text in str(read_error(f"{scheme}://books/a", PermissionError(), Storage(), 1))
+
+
 @pytest.mark.parametrize("origin", get_args(advice.ClusterOrigin))
 def test_only_a_cluster_of_up_is_told_to_run_up(origin, monkeypatch):
     monkeypatch.setenv(advice.ORIGIN_VARIABLE, origin)
@@ -34,6 +56,7 @@ def test_only_a_cluster_of_up_is_told_to_run_up(origin, monkeypatch):
         advice.install("lz4"),
         advice.match_packages(origin),
         advice.set_variable("MODE"),
+        advice.on_machines(),
         advice.upgrade_nodes(origin),
         advice.upgrade_nodes(origin, at_once=True),
     )

@@ -157,7 +157,7 @@ def wrong_output(attempt: AttemptId, node: Member, outcome: Outcome) -> Failure:
     return Failure(
         ProtocolError.__name__,
         f"{attempt} on {node} ended with a {type(outcome).__name__} that does not belong to a "
-        f"{attempt.phase} task. Check that all nodes run the same version.",
+        f"{attempt.phase} task. `map-reduce doctor` shows if the nodes run different versions.",
     )
 
 

@@ -12,6 +12,8 @@ import re
 import secrets
 from typing import Any, Protocol
 
+from map_reduce.util import advice
+
 NAMENODE_PORT = 8020
 
 
@@ -60,8 +62,8 @@ class NativeCorrections(_CommonCorrections):
     def __init__(self, host: str = "", port: int | None = None, **options: Any) -> None:
         if "user" in options:
             raise ValueError(
-                "the user cannot be given in the address or in storage_options; set "
-                "HADOOP_USER_NAME, here and on every node"
+                "the user cannot be given in the address or in storage_options; "
+                + advice.set_variable("HADOOP_USER_NAME")
             )
         settings = _FAST_FAILOVER | {name: str(value) for name, value in options.items()}
         try:

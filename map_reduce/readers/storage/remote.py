@@ -17,6 +17,7 @@ from map_reduce.readers.storage.connections import connections_for
 from map_reduce.readers.storage.content_encoding import PIECE_BYTES, decode_content, needs_decoding
 from map_reduce.readers.storage.hdfs import NATIVE_SCHEMES
 from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.storage.s3 import KEY_VARIABLES
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
@@ -45,7 +46,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     if credentials and scheme in S3_SCHEMES:
         raise InputUnreadableError(
             f"the address {name!r} cannot contain keys; pass them as storage_options="
-            "{'key': …, 'secret': …}, or set them in the environment of every node"
+            f"{{'key': …, 'secret': …}}, or {advice.set_variable(*KEY_VARIABLES)}"
         )
     if re.search("[/?#]", credentials):
         raise InputUnreadableError(

@@ -6,6 +6,8 @@ from typing import Any
 
 from map_reduce.util.redaction import S3_SCHEMES
 
+KEY_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+
 VERSION_MARK = "?versionId="
 LITERAL_KEYS = "literal_keys"
 """The option for a key from a listing, in which :data:`VERSION_MARK` is a part of the name."""

@@ -17,6 +17,7 @@ from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage import s3, time_limits
 from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.hdfs import plain_message
+from map_reduce.util import advice
 from map_reduce.util.redaction import redact_address, redact_store_error
 from map_reduce.util.retry_after import read_retry_after_s
 
@@ -91,6 +92,22 @@ def vanished_error(path: str) -> InputMissingError:
     return InputMissingError(f"there is no file {path}, but it existed when the job was submitted")
 
 
+def _advise_access(name: str) -> str:
+    scheme, machines = name.partition("://")[0].lower(), advice.on_machines()
+    if scheme == "hdfs":
+        return f"Run kinit {machines}, or {advice.set_variable('HADOOP_USER_NAME')}"
+    passing = f"Pass credentials, as in Files({name!r}, storage_options={{…}})"
+    if scheme.startswith("http"):
+        return f"{passing}, or put a user and a password into ~/.netrc {machines}"
+    cure = f"{passing}, or put them into the store's configuration {machines}"
+    if scheme.startswith("s3"):
+        return (
+            f"{cure}, or {advice.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
+            "storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
+        )
+    return f"{cure}; if the store reads them from a variable NAME, {advice.set_variable('NAME')}"
+
+
 def read_error(address: str, error: BaseException, storage: Storage, tries: int) -> InputError:
     """Return the error for a file that cannot be read."""
     name, status = redact_address(address), _http_status(error)
@@ -111,20 +128,7 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
         )
     denied = isinstance(error, PermissionError) or status in (401, 403)
     if denied or "Credential" in type(error).__name__:
-        if address.startswith("hdfs:"):
-            advice = "Run kinit, or set HADOOP_USER_NAME, here and on every node"
-        else:
-            advice = (
-                f"Pass credentials, as in Files({name!r}, storage_options={{…}}), or set them in "
-                "the environment or the configuration of every node"
-            )
-        if name.startswith("http"):
-            advice += "; a user and a password can be in ~/.netrc"
-        if name[:2] == "s3":
-            advice += (
-                "; for public data pass storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
-            )
-        return InputUnreadableError(f"no access to {name!r}: {reason}. {advice}")
+        return InputUnreadableError(f"no access to {name!r}: {reason}. {_advise_access(name)}")
     if is_permanent(error):
         return InputUnreadableError(
             f"cannot read {name!r}: {reason}. Correct the address, or its storage_options"
