@@ -1,23 +1,20 @@
 """Lists the modules without which the tasks of a run must fail.
 
 Only what is certain is listed, because a run is refused for it (``package_check.py``). The modules
-that functions refer to by global names are left out: without these the functions do not unpickle,
-so no record is mapped anyway.
+that the script's functions refer to by global names are left out: without these the functions do
+not unpickle, so no record is mapped anyway.
 """
 
 from __future__ import annotations
 
 import sys
-import types
 from collections.abc import Collection, Iterable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.errors import InputError
 from map_reduce.job import Job
 from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split
 from map_reduce.readers.storage.local import is_address
-from map_reduce.util.bytecode import find_leading_imports
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.plan import PipelinePlan
@@ -54,7 +51,7 @@ def list_for_work(work: Job | PipelinePlan, installed: Collection[str]) -> Itera
     if isinstance(work, Job):
         yield from _list_for_format(work.save_as)
         for own in (work.map, work.reduce):
-            yield from _list_for_function(own, installed)
+            yield from list_for_function(own, installed)
         return
     from map_reduce.execution.pipeline import plan  # late: a job does not need it
 
@@ -68,7 +65,16 @@ def list_for_work(work: Job | PipelinePlan, installed: Collection[str]) -> Itera
                 purpose = f"for map_batches(format={function.format!r})"
                 yield from (NeededModule(name, name, purpose) for name in function.modules)
                 function = function.function
-            yield from _list_for_function(function, installed)
+            yield from list_for_function(function, installed)
+
+
+def list_for_function(function: object, installed: Collection[str]) -> Iterator[NeededModule]:
+    """Yield what every call of a user's function needs; ``installed`` is as above."""
+    if installed:
+        from map_reduce.client.needed_imports import find_certain_imports  # late: many use none
+
+        for module, place in find_certain_imports(function, installed):
+            yield NeededModule(module, "", f"for the import in {place}")
 
 
 def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
@@ -122,14 +128,3 @@ def _list_for_format(format: str) -> Iterator[NeededModule]:
         is_zstd = split_format(format)[1] == "zst"
         if module := _ZSTD if is_zstd else look_up_format(format).package:
             yield NeededModule(module, module, f"to save as {format}")
-
-
-def _list_for_function(function: object, installed: Collection[str]) -> Iterator[NeededModule]:
-    while isinstance(function, partial | types.MethodType):
-        function = function.func if isinstance(function, partial) else function.__func__
-    if isinstance(function, types.FunctionType):
-        for name in find_leading_imports(function.__code__):
-            top = name.partition(".")[0]
-            is_stand_in = getattr(sys.modules.get(top), "__name__", top) != top
-            if top in installed and not is_stand_in:
-                yield NeededModule(top, "", f"for the import in {function.__qualname__}")

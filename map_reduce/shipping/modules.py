@@ -159,6 +159,17 @@ class ModuleSources:
         self.imported.update(names)
 
 
+def read_own_source(name: str) -> str | None:
+    """Return the text of a user's module, without importing it; "" if it has none, and None if this
+    is no module of the user."""
+    module = sys.modules.get(name)
+    spec = _find_spec(name) if module is None else getattr(module, "__spec__", None)
+    if not (is_user_module(module) or (module is None and spec and _is_own_spec(spec))):
+        return None
+    text = spec and spec.origin and _read_module(name, spec.loader, _file_stamp(spec.origin))
+    return zlib.decompress(text.packed_text).decode() if text and text.packed_text else ""
+
+
 def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
     """Return where a module would be imported from. Unlike ``importlib.util.find_spec``, this does
     not import the packages above it."""

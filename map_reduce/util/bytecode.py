@@ -47,6 +47,7 @@ _STATEMENT_ENDS = (
     *("POP_TOP", "RETURN_VALUE", "STORE_NAME", "STORE_FAST", "STORE_GLOBAL"),
     *_ATTRIBUTE_CHANGES,
 )
+_EXITS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "YIELD_")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
 _FILLERS = ("NOP", "NOT_TAKEN")
@@ -201,16 +202,50 @@ def find_imports(code: types.CodeType) -> tuple[ImportStatement, ...]:
 def find_leading_imports(code: types.CodeType) -> Iterator[str]:
     """Yield the modules that every call of a function imports: those of the absolute imports with
     which it begins, outside of any ``try``."""
-    steps = _decode(code) if _has_imports(code) else []
+    steps = _decode_leading(code) if _has_imports(code) else []
+    for at, step in enumerate(steps):
+        if not step.opname.startswith(_AROUND_IMPORTS):
+            return
+        if step.opname == "IMPORT_NAME":
+            if (statement := _read_import(steps, at)).level:
+                return
+            yield statement.name
+
+
+def find_leading_globals(code: types.CodeType) -> Iterator[tuple[tuple[str, ...], bool]]:
+    """Yield the names such as ``a.b.c`` that begin with a global and that every call of a function
+    reads, each with whether the function is certain to call it."""
+    steps = _decode_leading(code)
+    for start, step in enumerate(steps):
+        if step.opname == "LOAD_GLOBAL":
+            end = start + 1
+            while end < len(steps) and steps[end].opname in _ATTRIBUTE_LOADS:
+                end += 1
+            yield tuple(part.argval for part in steps[start:end]), _is_called(steps, start, end)
+
+
+def _is_called(steps: Sequence[dis.Instruction], start: int, end: int) -> bool:
+    """Whether the result of a call takes the place of the value that these steps load."""
+    # The depth of the stack, from this value on. It can include a second slot, for the call.
+    depth = loaded = sum(dis.stack_effect(step.opcode, step.arg) for step in steps[start:end])
+    for step in steps[end:]:
+        depth += dis.stack_effect(step.opcode, step.arg)
+        if depth <= loaded and step.opname != "PRECALL":
+            return depth == 1 and step.opname.startswith("CALL") and "INTRINSIC" not in step.opname
+    return False
+
+
+def _decode_leading(code: types.CodeType) -> Sequence[dis.Instruction]:
+    """Return the instructions before the first branch, loop, ``try``, ``with`` or ``yield``."""
+    steps = _decode(code)
     # From Python 3.11 on, `try` has no instruction. A generator has a handler of another kind.
     handlers = {step.offset for step in steps if step.opname == "PUSH_EXC_INFO"}
     table = getattr(dis.Bytecode(code), "exception_entries", ()) if handlers else ()
     tried_from = min((row.start for row in table if row.target in handlers), default=math.inf)
     for at, step in enumerate(steps):
-        if step.offset >= tried_from or not step.opname.startswith(_AROUND_IMPORTS):
-            return
-        if step.opname == "IMPORT_NAME" and not (statement := _read_import(steps, at)).level:
-            yield statement.name
+        if step.offset >= tried_from or step.opcode in _JUMPS or step.opname.startswith(_EXITS):
+            return steps[:at]
+    return steps
 
 
 def _read_import(steps: Sequence[dis.Instruction], at: int) -> ImportStatement:

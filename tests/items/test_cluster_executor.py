@@ -126,7 +126,8 @@ def test_a_further_job_gets_the_functions_and_arrays_again(server, monkeypatch):
 def test_the_bundle_names_the_packages_of_a_call_so_that_nodes_can_import_them_ahead():
     numpy = pytest.importorskip("numpy")
     bundled = []
-    CallPacker(bundled.append).pack((repr, (numpy.random.SeedSequence(1),), {}))
+    packer = CallPacker(lambda definitions, function: bundled.append(definitions))
+    packer.pack((repr, (numpy.random.SeedSequence(1),), {}))
     assert [[*definitions] for definitions in bundled] == [["numpy"]]
 
 

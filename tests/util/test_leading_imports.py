@@ -1,10 +1,10 @@
-"""Which imports does every call of a function run? Each Python compiles them differently."""
+"""Which imports and globals does every call of a function use? Each Python compiles differently."""
 
 from __future__ import annotations
 
 import pytest
 
-from map_reduce.util.bytecode import find_leading_imports
+from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
 
 CASES = {
     "'text'\n import a.b as c, d\n from e import f, g\n x()\n import late": ["a.b", "d", "e"],
@@ -14,7 +14,7 @@ CASES = {
     "import a\n with x: import b": ["a"],
     "if x: import a": [],
     "if x: return\n import a": [],
-    "from . import a": [],
+    "from . import a\n import b": [],
 }
 
 
@@ -24,3 +24,27 @@ def test_only_imports_before_all_other_statements_count(kind, body):
     namespace = {}
     exec(f"{kind} function(x):\n {body}", namespace)
     assert [*find_leading_imports(namespace["function"].__code__)] == CASES[body]
+
+
+GLOBALS = {
+    "return a.b.c(d, e=f(1)).g": "a.b.c() d f()",
+    "x(a); x.y(b, 1); c(d)": "a b c() d",
+    "a(*x, **x); b(c, d())": "a() b() c d()",
+    "[a, b][x](1); (c, x)[1]()": "a b c",
+    "x = a; x()": "a",
+    "return a(b if x else c)": "a",
+    "a() or b()": "a()",
+    "for y in a(): b()": "a()",
+    "a()\n try: b()\n except NameError: c()": "a()",
+    "with a(): b()": "a()",
+    "yield a\n b()": "a",
+    "return lambda: a()": "",
+}
+
+
+@pytest.mark.parametrize("body", GLOBALS)
+def test_only_globals_before_the_first_branch_count(body):
+    namespace = {}
+    exec(f"def function(x):\n {body}", namespace)
+    found = find_leading_globals(namespace["function"].__code__)
+    assert [".".join(path) + "()" * is_called for path, is_called in found] == GLOBALS[body].split()

@@ -7,6 +7,7 @@ The job is a pipeline of one step, which runs calls (``execution/pipeline/submit
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import threading
 import weakref
 from collections.abc import Callable
@@ -27,7 +28,7 @@ from map_reduce.client.pipeline import collection
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.submission import describe_imports, find_held_secrets
-from map_reduce.errors import ConfigError, FunctionError, MapReduceError
+from map_reduce.errors import ClusterError, ConfigError, FunctionError, MapReduceError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.pipeline.submitted_calls import run_call
@@ -105,7 +106,7 @@ class _CallJob:
         handle._told.add(left_out_subject(handle.id))  # the futures of such calls have errors
         return handle
 
-    def pickle_code(self, definitions: Definitions) -> CodeBytes:
+    def pickle_code(self, definitions: Definitions, function: object) -> CodeBytes:
         session, packages = self._session, set[str]()
         program = PipelineProgram(self._pipeline(definitions)._plan("", plan.StoreItems()).plan)
         job = Job(program, program, None, self._name, self._options)
@@ -115,9 +116,15 @@ class _CallJob:
             _name_unpicklable(definitions)
             raise
         if packages and not session.is_embedded:
-            from map_reduce.client import package_check
+            from map_reduce.client import needed_modules, package_check
 
-            package_check.check_packages(session, packages, self._options.on_package_mismatch)
+            with contextlib.suppress(ClusterError):  # the job's start waits for that, or reports it
+                session.recent_members()
+            policy = self._options.on_package_mismatch
+            if policy != "ignore":  # other definitions are arguments, which may never be called
+                needs = needed_modules.list_for_function(function, packages)
+                package_check.require_modules(session, needs)
+            package_check.check_packages(session, packages, policy)
         secrets = find_held_secrets(data, session.is_private)
         return CodeBytes(data, describe_imports(session, data), secrets)
 

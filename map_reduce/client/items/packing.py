@@ -49,10 +49,11 @@ class CallPacker:
     """Packs the calls of one executor. Any thread can use it.
 
     Args:
-        pickle_code: returns the functions for workers that have these definitions.
+        pickle_code: returns the functions for workers that have these definitions. It also gets the
+            function of the call that needs them.
     """
 
-    def __init__(self, pickle_code: Callable[[Definitions], CodeBytes]) -> None:
+    def __init__(self, pickle_code: Callable[[Definitions, object], CodeBytes]) -> None:
         self._pickle_code = pickle_code
         self._lock = threading.Lock()
         self._bundles: dict[Hashable, _CallBundle] = {}  # by the first definition of their calls
@@ -78,7 +79,7 @@ class CallPacker:
                     shared[block := self._share(buffer)] = None
                     buffers.append(block.name)
             self._latest = tuple(shared) or self._latest
-            code = self._find_bundle(pickler.definitions).code
+            code = self._find_bundle(pickler.definitions, call[0]).code
         return (data, buffers), ItemNeeds(code, tuple(shared))
 
     def _share(self, buffer: memoryview) -> SharedBytes:
@@ -88,13 +89,13 @@ class CallPacker:
             known = self._shared[key] = SharedBytes(bytes(buffer))
         return known
 
-    def _find_bundle(self, needed: Definitions) -> _CallBundle:
+    def _find_bundle(self, needed: Definitions, function: object) -> _CallBundle:
         first = next(iter(needed), None)
         bundle = self._bundles.pop(first, None)
         if bundle is None or not bundle.serves(needed):
             if bundle is not None and len(bundle.definitions) < DEFINITIONS_MAX:
                 needed = {**bundle.definitions, **needed}
-            bundle = _CallBundle(needed, self._pickle_code(needed))
+            bundle = _CallBundle(needed, self._pickle_code(needed, function))
         self._bundles[first] = bundle
         if len(self._bundles) > BUNDLES_MAX:
             del self._bundles[next(iter(self._bundles))]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gzip
+import importlib
 import os
 import subprocess
 import sys
 import sysconfig
+import textwrap
 import venv
 from functools import partial
 from pathlib import Path
@@ -132,8 +134,12 @@ def test_an_output_is_refused(server, refused, format, package):
     if package == "backports.zstd" and sys.version_info >= (3, 14):
         pytest.skip("Python has Zstandard")
     text = f"{package}, which it needs to save as {format}"
-    refused(lambda note: server.read([1]).map(note).sort().save("out", format=format), text)
-    assert [*Path().glob("out/*")] == []
+    refused(lambda note: server.read([1]).map(note).sort().save("a/b", format=format), text)
+    refused(lambda note: server.read([1]).map(note).save("a/b", format, single_file=True), text)
+    assert [*Path().iterdir()] == []
+    Path("mine").mkdir()
+    refused(lambda note: server.read([1]).map(note).save("mine/b", format), text)
+    assert [*Path().rglob("*")] == [Path("mine")]
     for options in (Options(), Options(retry=2)):
         start = partial(server.startup, [1], save_as=format, options=options)
         refused(lambda note, start=start: start(note, reducers.sum), text)
@@ -158,8 +164,95 @@ def test_an_import_that_every_call_runs_is_refused(server, refused):
     refused(lambda note: server.read([1]).map(note).sort().flat_map(late).collect(), *texts)
     refused(lambda note: server.startup([1], note, late), *texts)
     refused(lambda note: list(server.map(late, [1])), *texts)
+    refused(lambda note: list(server.map(late, [1], [2])), *texts)
     ignoring = server.read([], options=Options(on_package_mismatch="ignore"))
     assert ignoring.flat_map(late).collect() == []
+
+
+def test_a_call_is_refused_for_its_function_and_not_for_an_argument(server, refused):
+    def late(*arguments):
+        import lz4
+
+        return lz4
+
+    with server.executor() as executor:
+        refused(lambda note: executor.submit(partial(late, 1), note).result(), "lz4", "late")
+        assert executor.submit(callable, late).result()
+        assert executor.submit(lambda function: 7, late).result() == 7
+    with server.executor(options=Options(on_package_mismatch="ignore")) as executor:
+        assert isinstance(executor.submit(late).exception(), ModuleNotFoundError)
+
+
+OWN_MODULES = {
+    "own_loaded": """
+        'A module that the script imports.'
+        import os, lz4.frame
+        from openpyxl import Workbook, __version__ as version
+        try:
+            import pyarrow
+        except ImportError:
+            pyarrow = None
+
+        def packs(item): return len(lz4.frame.compress(b""))
+        def makes(item): return Workbook().sheetnames
+        def calls(item): return 1 + packs(item)
+        def imports(item): import own_unloaded
+
+        def unrelated(item): return os.sep
+        def reads_data(item): return version
+        def tries(item): return pyarrow is None
+        def seldom(item): return item or packs(item)
+        def passes(item): return callable(packs)
+        def generates(item): yield lz4
+        def defers(item): return bool(generates(item))
+        def imports_guarded(item): import own_guarded
+        def imports_provided(item): import own_provider, provided_by_stub
+        def provides(item): __import__("own_provider"); return needs_provided(item)
+        def needs_provided(item): import provided_by_stub
+        """,
+    "own_unloaded": "import own_inner",
+    "own_inner": "from lz4 import frame",
+    "own_guarded": "try: import lz4\nexcept ImportError: pass",
+    "own_provider": "import sys; sys.modules['provided_by_stub'] = sys",
+}
+
+
+@pytest.fixture
+def own(monkeypatch, tmp_path):
+    for name, text in OWN_MODULES.items():
+        (tmp_path / f"{name}.py").write_text(textwrap.dedent(text))
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("own_loaded")
+    del sys.modules["own_loaded"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("packs", "lz4, which it needs for the import in the module own_loaded"),
+        ("makes", "openpyxl, which"),
+        ("calls", "lz4, which"),
+        ("imports", "lz4, which it needs for the import in the module own_inner"),
+    ],
+)
+def test_an_import_at_the_top_of_an_own_module_is_refused(server, refused, own, name, text):
+    function = getattr(own, name)
+    refused(lambda note: server.read([1]).map(note).map(function).collect(), text)
+    with pytest.raises(MapReduceError, match="No module named"):  # so the refusal was right
+        list(server.map(function, [1], options=Options(on_package_mismatch="ignore")))
+
+
+def test_a_function_of_the_script_is_followed_into_an_own_module(server, refused, own):
+    function = eval("lambda item: own.packs(item)", {"__name__": "__main__", "own": own})
+    refused(lambda note: server.read([1]).map(note).map(function).collect(), "own_loaded")
+
+
+def test_an_own_module_whose_missing_import_is_not_used_is_no_reason(server, own):
+    functions = own.unrelated, own.reads_data, own.tries, own.seldom, own.passes, own.defers
+    rows = server.read([1])
+    for function in (*functions, own.imports_guarded, own.imports_provided, own.provides):
+        rows = rows.map(function)
+    assert rows.collect() == [None]
 
 
 def test_a_module_that_an_earlier_step_provides_needs_the_option_that_the_error_names(server):
@@ -240,6 +333,7 @@ def test_the_shell_is_refused(cluster, tmp_path):
     )
     assert done.returncode == 2
     assert "no node has pyarrow" in " ".join(done.stderr.split())
+    assert not (tmp_path / "out").exists()
 
 
 def test_workers_that_borrow_a_package_are_not_refused(borrowing, tmp_path):

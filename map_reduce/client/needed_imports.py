@@ -1,0 +1,117 @@
+"""Finds the installed packages without which every call of a user's function must fail.
+
+There are two such cases:
+
+- The function begins with an import of the package, or of a module of the user that the script has
+  not loaded and that begins with one.
+- A module of the user begins with the import, and the function reads the imported name before its
+  first branch: itself, or in a function that it calls there. The import alone is no reason, because
+  workers skip a statement that fails in a module that the script has loaded (``module_loader.py``).
+
+Any other statement can make a package importable, and so can a module of the user. So the imports
+after them do not count, and neither do those inside a function that is called.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import sys
+import types
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import lru_cache, partial
+from typing import Any
+
+from map_reduce.execution.pipeline import spreading
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
+from map_reduce.shipping.modules import read_own_source
+from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
+
+
+def find_certain_imports(function: object, installed: Collection[str]) -> Iterator[tuple[str, str]]:
+    """Yield those of the ``installed`` top-level modules, each with the place of its import."""
+    while isinstance(function, partial | types.MethodType):
+        if isinstance(function, types.MethodType):
+            function = function.__func__
+        elif function.func is spreading.call_with or function.func is spreading.await_with:
+            function = function.args[0]
+        else:
+            function = function.func
+    if isinstance(function, types.FunctionType):
+        names = find_leading_imports(function.__code__)
+        imported = _follow_imports(names, function.__qualname__, set())
+        for top, place in (*imported, *_follow_globals(function, set())):
+            is_stand_in = getattr(sys.modules.get(top), "__name__", top) != top
+            if top in installed and not is_stand_in:
+                yield top, place
+
+
+def _follow_imports(names: Iterable[str], place: str, seen: set[str]) -> Iterator[tuple[str, str]]:
+    for top in (name.partition(".")[0] for name in names):
+        if (source := read_own_source(top)) is None:
+            yield top, place
+            continue
+        if top not in sys.modules and top not in seen:
+            inner = [module for module, _ in _parse_leading_imports(source)]
+            yield from _follow_imports(inner, f"the module {top}", seen | {top})
+        return
+
+
+def _follow_globals(function: types.FunctionType, seen: set[object]) -> Iterator[tuple[str, str]]:
+    namespace, name = function.__globals__, function.__globals__.get("__name__", "")
+    if function in seen or not is_user_module(sys.modules.get(name)):
+        return
+    seen.add(function)
+    imported = {} if name in MAIN_NAMES else _find_imported_globals(name, namespace)
+    for (first, *attributes), is_called in find_leading_globals(function.__code__):
+        if first in imported:
+            yield imported[first], f"the module {name}"
+        value = namespace.get(first)
+        for attribute in attributes:
+            value = vars(value).get(attribute) if type(value) is types.ModuleType else None
+        if is_called and type(value) is types.FunctionType and not _runs_later(value):
+            yield from _follow_globals(value, seen)
+
+
+def _runs_later(function: types.FunctionType) -> bool:
+    flags = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+    return bool(function.__code__.co_flags & flags)
+
+
+def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str, str]:
+    """Return the globals that a worker can only get by a leading import, each with its package."""
+    imported: dict[str, str] = {}
+    for module, variables in _parse_leading_imports(read_own_source(name) or ""):
+        top = module.partition(".")[0]
+        if read_own_source(top) is not None:
+            break
+        imported |= {key: top for key in variables if _find_package(namespace.get(key)) == top}
+    return imported
+
+
+def _find_package(value: Any) -> str:
+    """Return the package of a module, class or function; "" for values that are sent as data."""
+    if issubclass(type(value), types.ModuleType):
+        return str(value.__name__).partition(".")[0]
+    is_named = issubclass(type(value), type | types.FunctionType | types.BuiltinFunctionType)
+    if is_named and getattr(sys.modules.get(value.__module__), value.__name__, None) is value:
+        return str(value.__module__).partition(".")[0]
+    return ""
+
+
+@lru_cache(maxsize=256)
+def _parse_leading_imports(source: str) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """Return the absolute imports with which a module begins, each with its variables."""
+    imports: list[tuple[str, tuple[str, ...]]] = []
+    try:
+        statements = ast.parse(source).body
+    except SyntaxError:  # a warning of the parser, if the script turns warnings into errors
+        return ()
+    for node in statements:
+        if isinstance(node, ast.Import):
+            imports += [(it.name, (it.asname or it.name.partition(".")[0],)) for it in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            imports.append((node.module, tuple(it.asname or it.name for it in node.names)))
+        elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+            break
+    return tuple(imports)
