@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from map_reduce.blocks.effects import (
     AdoptBlock,
+    AskSeries,
     BlockProcedure,
     LoadPiece,
     NotifyFirstCopy,
@@ -48,6 +49,9 @@ STORE_RETRY_S = 0.5
 
 BULK_TIMEOUT_S = 10.0
 """Timeout for one piece of 1 MiB."""
+
+SERIES_PIECES_MAX = 20
+"""Pieces that a client loads and sends as one series: enough for a usual block of an input."""
 
 FirstCopyCallback = Callable[[BlockRef, Member], object]
 """Called with a block and the first node that keeps it, before others get it. If storing fails and
@@ -86,6 +90,7 @@ class RingBlocks:
         self._balancer = balancer
         self._alone = alone
         self._store_s_max = store_s_max
+        self._series_pieces_max = SERIES_PIECES_MAX if peers.me is None else 1
         self._closing = threading.Event()
 
     def choose(self, names: Sequence[str], size_bytes: int) -> str:
@@ -147,7 +152,13 @@ class RingBlocks:
                 line = self._line(ref)
                 silent = [peer for peer in line if self._peers.is_silent(peer.address)]
                 storing = store(
-                    ref, line, replicas=self._replicas, me=me, silent=silent, begins=begins
+                    ref,
+                    line,
+                    replicas=self._replicas,
+                    me=me,
+                    silent=silent,
+                    series_pieces_max=self._series_pieces_max,
+                    begins=begins,
                 )
                 self._run_procedure(storing, buffer, on_first_copy)
                 return
@@ -205,6 +216,8 @@ class RingBlocks:
             case Ask():
                 bulk = isinstance(effect.message, BULK)
                 return self._peers.ask(effect, BULK_TIMEOUT_S if bulk else None)
+            case AskSeries(peer, messages, goes_on):
+                return self._peers.send_series(peer.address, messages, goes_on, BULK_TIMEOUT_S)
             case LoadPiece(_, offset, length_bytes):
                 return buffer.load(offset, length_bytes)
             case StorePiece(_, offset, data):

@@ -1,7 +1,8 @@
 """Moves one block between this process and its peers.
 
-Only one piece is under way at a time, and each waits for a ``Throttle`` effect. So the driver
-limits how many bytes move per second.
+Each piece waits for a ``Throttle`` effect, so the driver limits how many bytes move per second. A
+node has one piece under way at a time. A client can be far away, so it sends a *series* of up to
+``series_pieces_max`` pieces without waiting for each reply.
 
 **Reading** takes a block from the first member of its *line* that sends the right bytes. The line
 is the owner of the name and all successors that the owner knows. Behind the replica group are
@@ -26,11 +27,12 @@ group.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce.blocks.effects import (
     AdoptBlock,
+    AskSeries,
     BlockProcedure,
     LoadPiece,
     NotifyFirstCopy,
@@ -50,6 +52,7 @@ from map_reduce.messages import (
     DamagedBlock,
     Done,
     GetPiece,
+    Message,
     NoBlock,
     Piece,
     PieceStored,
@@ -80,12 +83,26 @@ def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
     raise refusal(ask, reply)
 
 
+def _ask_series(
+    peer: Member, messages: Sequence[Message], goes_on: Callable[[Message], bool]
+) -> BlockProcedure[list[Message]]:
+    if len(messages) == 1:
+        return [(yield Ask(peer, messages[0]))]
+    replies: list[Message] = yield AskSeries(peer, messages, goes_on)
+    return replies
+
+
 class LocalDiskFull(Refused):
     """This node has no room for a piece, whichever peer sent it."""
 
 
 def send(
-    ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES, begins: bool = False
+    ref: BlockRef,
+    peer: Member,
+    *,
+    piece_bytes: int = PIECE_BYTES,
+    series_pieces_max: int = 1,
+    begins: bool = False,
 ) -> BlockProcedure[None]:
     """Send the peer a block that is here. On return, the peer has checked and stored it.
 
@@ -96,16 +113,25 @@ def send(
         Unreachable: the peer does not answer.
         Refused: the peer does not take the block.
     """
-    offset = 0
-    while True:
-        data: bytes = yield LoadPiece(ref, offset, piece_bytes)
-        yield Throttle(len(data))
-        reply = yield from request(Ask(peer, PutPiece(ref, offset, data, begins)), PieceStored)
-        offset += len(data)
-        if reply.complete:
-            return
-        if not data or offset >= ref.size_bytes:
-            raise Refused(f"{peer} received all of block {ref.name}, but still waits for more")
+    offset, has_more = 0, True
+    while has_more:
+        pieces: list[PutPiece] = []
+        while has_more and len(pieces) < series_pieces_max:
+            data: bytes = yield LoadPiece(ref, offset, piece_bytes)
+            yield Throttle(len(data))
+            pieces.append(PutPiece(ref, offset, data, begins))
+            offset += len(data)
+            has_more = bool(data) and offset < ref.size_bytes
+        for reply in (yield from _ask_series(peer, pieces, _wants_more)):
+            if not isinstance(reply, PieceStored):
+                raise refusal(Ask(peer, pieces[0]), reply)
+            if reply.complete:
+                return
+    raise Refused(f"{peer} received all of block {ref.name}, but still waits for more")
+
+
+def _wants_more(reply: Message) -> bool:
+    return isinstance(reply, PieceStored) and not reply.complete
 
 
 def receive(
@@ -235,6 +261,7 @@ def store(
     me: Member | None = None,
     silent: Collection[Member] = (),
     piece_bytes: int = PIECE_BYTES,
+    series_pieces_max: int = 1,
     begins: Member | None = None,
 ) -> BlockProcedure[StoreResult]:
     """Store the bytes that are here under a name.
@@ -272,7 +299,13 @@ def store(
                 if member in silent and is_acknowledged(group, [*holders, *own]):
                     yield from request(Ask(member, Ping()), Pong)
                 begin = begins is not None and not holders
-                yield from send(ref, member, piece_bytes=piece_bytes, begins=begin)
+                yield from send(
+                    ref,
+                    member,
+                    piece_bytes=piece_bytes,
+                    series_pieces_max=series_pieces_max,
+                    begins=begin,
+                )
         except ClusterError as error:
             problems.append(str(error))
         else:

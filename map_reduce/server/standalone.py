@@ -8,7 +8,7 @@ it 5 ms. All other nodes use ``clustered.py``, and so does a script's node with 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -48,6 +48,9 @@ class StandaloneTransport:
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
         raise NotListening(f"{peer}: this node has no connections to others")
+
+    def call_series(self, peer: Address, requests: Sequence[Request], *_: object) -> list[Message]:
+        return [self.call(peer, request, 0.0) for request in requests]
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> None:
         """Do nothing: there is no other node."""

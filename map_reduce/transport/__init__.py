@@ -22,7 +22,7 @@ Only this package imports Pyro4, and ``import map_reduce`` does not load it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from map_reduce.messages import Message, Request
@@ -129,6 +129,20 @@ class Transport(Protocol):
             Unreachable: no reply within ``timeout_s``; the request may have been carried out.
             NotListening: the connection was refused; the request was not carried out.
             ProtocolError: the peer's reply is not a message, or the request is too large.
+        """
+
+    def call_series(
+        self,
+        peer: Address,
+        requests: Sequence[Request],
+        goes_on: Callable[[Message], bool],
+        timeout_s: float,
+    ) -> list[Message]:
+        """Send requests of one kind, whose replies are small and not held; return these in order.
+
+        A request can be sent before the previous one is answered. After a reply for which
+        ``goes_on`` is false, no more are sent. ``timeout_s`` applies to each request and to each
+        reply, so a slow network is no error. Raises as :meth:`call`.
         """
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> Posted | None:

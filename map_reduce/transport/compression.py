@@ -173,7 +173,7 @@ class FrameCompressor:
         return packed
 
     def _measure_last_frame(self, speed: LinkSpeed, sock: socket.socket) -> None:
-        """Measure the last frame. It was acknowledged: its answer or the next request is here."""
+        """Measure what the other end has acknowledged since the last frame was packed."""
         now, before = read_tcp_counters(sock), self._before
         self._before = now
         if now is None or before is None:

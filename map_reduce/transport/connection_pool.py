@@ -16,14 +16,15 @@ import os
 import socket
 import threading
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 from Pyro4 import message
 
 from map_reduce.errors import ProtocolError, Unreachable
-from map_reduce.messages import Message
+from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import wire
@@ -39,6 +40,10 @@ _CALL_HEAD = call_head(OBJECT_ID, METHOD)
 PEERS_REMEMBERED_MAX = 4096
 CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
 
+UNANSWERED_MAX = 2
+"""Requests of a series that are under way. Two pieces of a block fill the window of ssh, and more
+would only delay other requests on a slow network."""
+
 
 class Connection(Channel):
     """A connection to a daemon. ``welcome`` is the daemon's answer to the greeting."""
@@ -47,7 +52,7 @@ class Connection(Channel):
         super().__init__(sock)
         self.address = address
         self.opened_at = self.used_at = time.monotonic()
-        self._sequence = 0
+        self._sent = self._answered = 0  # counts of requests
         self.welcome = ""
 
     def ask(self, data: bytes, deadline: float, hold_s: float = 0.0) -> memoryview:
@@ -64,21 +69,40 @@ class Connection(Channel):
         self.post(data, deadline)
         return self.read_reply(deadline, hold_s, silence_s_max)
 
+    def ask_series(
+        self, requests: Sequence[Request], goes_on: Callable[[Message], bool], timeout_s: float
+    ) -> list[Message]:
+        """See ``Transport.call_series``. Raises as :meth:`ask`.
+
+        The peer reads a request only after it has sent the previous reply. So the replies must be
+        small, or each end would wait for the other to read.
+        """
+        unsent, replies = deque(requests), []
+        while unsent or self._answered < self._sent:
+            if unsent and self._sent - self._answered < UNANSWERED_MAX:
+                self.post(wire.encode_request(unsent.popleft()), time.monotonic() + timeout_s)
+            else:
+                replies.append(wire.decode_reply(self.read_reply(time.monotonic() + timeout_s)))
+                if not goes_on(replies[-1]):
+                    unsent.clear()
+        return replies
+
     def post(self, data: bytes, deadline: float) -> None:
         """Send an encoded request; :meth:`read_reply` must follow. Raises as :meth:`ask`."""
-        self._sequence = (self._sequence + 1) & 0xFFFF
-        self.send(message.MSG_INVOKE, self._sequence, _CALL_HEAD, data, deadline)
+        self._sent += 1
+        self.send(message.MSG_INVOKE, self._sent & 0xFFFF, _CALL_HEAD, data, deadline)
 
     def read_reply(
         self, deadline: float, hold_s: float = 0.0, silence_s_max: float = 0.0
     ) -> memoryview:
-        """Return the encoded reply to the posted request. Raises as :meth:`ask`."""
+        """Return the encoded reply to the oldest posted request. Raises as :meth:`ask`."""
         if hold_s:
             frame = self._receive_held(deadline + hold_s, silence_s_max)
         else:
             frame = self.receive((message.MSG_RESULT,), deadline)
-        if frame.sequence != self._sequence:
-            raise ProtocolError(f"reply {frame.sequence} to request {self._sequence}")
+        self._answered += 1
+        if frame.sequence != self._answered & 0xFFFF:
+            raise ProtocolError(f"reply {frame.sequence} to request {self._answered & 0xFFFF}")
         reply = read_result(frame.body)
         self.used_at = time.monotonic()
         return reply

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar, overload
 
@@ -121,20 +121,36 @@ class Peers:
         timeout_s = timeout_s or self.timeout_s + self.allowance_s
         return self._receive_reply(peer, lambda: self._call(peer, request, timeout_s))
 
+    def send_series(
+        self,
+        peer: Address,
+        messages: Sequence[Message],
+        goes_on: Callable[[Message], bool],
+        timeout_s: float,
+    ) -> list[Message]:
+        """Another process's replies, as by ``Transport.call_series``. Raises as :meth:`send`."""
+        requests = [Request(self.cluster_id, self.me, message) for message in messages]
+        return self._receive_replies(
+            peer, lambda: self._transport.call_series(peer, requests, goes_on, timeout_s)
+        )
+
     def _receive_reply(self, peer: Address, read: Callable[[], Message]) -> Message:
+        return self._receive_replies(peer, lambda: [read()])[0]
+
+    def _receive_replies(self, peer: Address, read: Callable[[], list[Message]]) -> list[Message]:
         try:
-            reply = read()
+            replies = read()
         except Unreachable:
             if len(self._silent) < SILENT_MAX:
                 self._silent.add(peer)
             raise
         self._silent.discard(peer)
-        if isinstance(reply, WrongCluster):
+        if isinstance(reply := replies[0], WrongCluster):
             raise Refused(
                 f"{peer} belongs to another cluster ({reply.cluster_id or 'none yet'}); if it "
                 "should be in this one, start it again with --join"
             )
-        return reply
+        return replies
 
     def post(self, peer: Address, message: Message, timeout_s: float) -> Posted | None:
         """Send a message without waiting for the reply, which :meth:`read` returns. None if nothing

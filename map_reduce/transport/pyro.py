@@ -8,11 +8,11 @@
 ``pyro_server.py`` describes the answering side. The rules of the calling side are:
 
 - A call has one deadline for all its steps: connect, greet, find the bulk daemon, send, receive,
-  and a second try.
+  and a second try. In a series of requests, each request and each reply has its own.
 - A call is tried again if a kept connection turns out to have ended before any byte of the reply
   came. Then the peer has restarted, or has dropped the connection as idle or for another one. The
   second try uses a new connection and is the last. The first request may have been carried out; all
-  messages can be repeated without harm.
+  messages can be repeated without harm. A series is repeated from its start.
 - A held reply can be later than the deadline, as long as the peer shows signs of life. If such a
   connection ends after the deadline, there is no second try.
 - Requests of ``messages.BULK`` go to the peer's bulk daemon. The control daemon's greeting names
@@ -33,6 +33,8 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from map_reduce.errors import (
     ConfigError,
@@ -65,6 +67,8 @@ from map_reduce.transport.handshake import (
 from map_reduce.transport.protocol_version import PROTOCOL
 from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.transport.resolver import Resolver, is_own_address
+
+T = TypeVar("T")
 
 log = logging.getLogger("map_reduce.transport")
 BACKLOG = 1024
@@ -200,8 +204,42 @@ class PyroTransport:
         """Send the request and return the reply."""
         deadline = time.monotonic() + timeout_s
         data = wire.encode_request(request)
-        name = type(request.body).__name__
         hold_s = get_hold_s(request.body)
+        reply = self._call(
+            peer, request, timeout_s, deadline, lambda opened: opened.ask(data, deadline, hold_s)
+        )
+        try:
+            return wire.decode_reply(reply)
+        except ProtocolError as error:
+            name = type(request.body).__name__
+            raise ProtocolError(f"{peer}, asked for {name}: {error}") from error
+
+    def call_series(
+        self,
+        peer: Address,
+        requests: Sequence[Request],
+        goes_on: Callable[[Message], bool],
+        timeout_s: float,
+    ) -> list[Message]:
+        """Send the requests over one connection, and return the replies."""
+        return self._call(
+            peer,
+            requests[0],
+            timeout_s,
+            time.monotonic() + timeout_s,
+            lambda opened: opened.ask_series(requests, goes_on, timeout_s),
+        )
+
+    def _call(
+        self,
+        peer: Address,
+        request: Request,
+        timeout_s: float,
+        deadline: float,
+        exchange: Callable[[Connection], T],
+    ) -> T:
+        """Run ``exchange`` on a connection for such a request, and explain its errors."""
+        name = type(request.body).__name__
         if self._closed:
             raise Unreachable(f"{peer}: this node's own transport is closed")
         if isinstance(self._credentials, Token) and not peer.is_loopback:
@@ -211,12 +249,11 @@ class PyroTransport:
             )
         try:
             if isinstance(request.body, BULK):
-                reply = self._ask_bulk(peer, data, deadline)
-            else:
-                reply = self._ask(peer, CONTROL, data, deadline, hold_s)
+                return self._ask_bulk(peer, exchange, deadline)
+            return self._ask(peer, CONTROL, exchange, deadline)
         except TimeoutError as error:
             within = f"within {timeout_s:.2g} s"
-            if hold_s:
+            if get_hold_s(request.body):
                 within = f"and no sign of life for {timeout_s + SIGN_OF_LIFE_S:g} s"
             silence = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
             silence.connected = not isinstance(error, NotConnected)
@@ -233,10 +270,6 @@ class PyroTransport:
             raise ended from error
         except ProtocolError as error:
             raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error
-        try:
-            return wire.decode_reply(reply)
-        except ProtocolError as error:
-            raise ProtocolError(f"{peer}, asked for {name}: {error}") from error
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> PyroPostedRequest | None:
         """Send the request on a pooled connection without waiting; None if that fails."""
@@ -250,35 +283,33 @@ class PyroTransport:
         return posted if posted.send(data) else None
 
     def _ask(
-        self, address: Address, plane: str, data: bytes, deadline: float, hold_s: float = 0.0
-    ) -> memoryview:
+        self, address: Address, plane: str, exchange: Callable[[Connection], T], deadline: float
+    ) -> T:
         """Ask over a kept connection; if there is none or it has ended, over a new one."""
         pooled = self._pool.take(address)
         if pooled is not None:
             try:
-                return self._ask_over(pooled, data, deadline, hold_s)
+                return self._ask_over(pooled, exchange)
             except ConnectionLost as error:
                 if error.midway or self._closed or time.monotonic() >= deadline:
                     raise
                 self._pool.drop_idle(address)
-        return self._ask_over(self._open(address, plane, deadline), data, deadline, hold_s)
+        return self._ask_over(self._open(address, plane, deadline), exchange)
 
-    def _ask_over(
-        self, connection: Connection, data: bytes, deadline: float, hold_s: float
-    ) -> memoryview:
+    def _ask_over(self, connection: Connection, exchange: Callable[[Connection], T]) -> T:
         try:
-            reply = connection.ask(data, deadline, hold_s)
+            reply = exchange(connection)
         except BaseException:  # even after KeyboardInterrupt, an unread reply is left in it
             self._pool.drop(connection)
             raise
         self._pool.give(connection)
         return reply
 
-    def _ask_bulk(self, peer: Address, data: bytes, deadline: float) -> memoryview:
+    def _ask_bulk(self, peer: Address, exchange: Callable[[Connection], T], deadline: float) -> T:
         plane = self._pool.bulk_plane(peer)
         if plane is not None:
             try:
-                return self._ask(plane.at(peer), plane.instance, data, deadline)
+                return self._ask(plane.at(peer), plane.instance, exchange, deadline)
             except (ConnectionRefusedError, GreetingRefused, NotTrusted, ProtocolError) as error:
                 log.debug("%s: its port for bulk data is no longer %d: %s", peer, plane.port, error)
             except TimeoutError:
@@ -287,7 +318,7 @@ class PyroTransport:
         self._pool.give(self._open(peer, CONTROL, deadline))
         plane = self._pool.bulk_plane(peer)
         assert plane is not None
-        return self._ask(plane.at(peer), plane.instance, data, deadline)
+        return self._ask(plane.at(peer), plane.instance, exchange, deadline)
 
     def _open(self, address: Address, plane: str, deadline: float) -> Connection:
         """Open a connection; a control daemon also says where its bulk daemon is."""

@@ -6,7 +6,7 @@ import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.service import RingBlocks
+from map_reduce.blocks.service import SERIES_PIECES_MAX, RingBlocks
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ClusterError, Unreachable
@@ -37,6 +37,11 @@ class Replicas:
         self.full: set[Address] = set()
         self.asked: list[tuple[Address, type[Message]]] = []
         self.begun: list[Address] = []
+        self.series: list[int] = []  # their lengths
+
+    def call_series(self, peer: Address, requests, goes_on, timeout_s: float):
+        self.series.append(len(requests))
+        return MemoryTransport.call_series(self, peer, requests, goes_on, timeout_s)
 
     def call(self, peer: Address, request: Request, timeout_s: float):
         self.asked.append((peer, type(request.body)))
@@ -86,6 +91,23 @@ def test_blocks_of_every_size_by_bytes_and_by_file(blocks, replicas, tmp_path, s
     assert not path.exists()
     fetched = blocks.fetch(ref, tmp_path / "fetched")
     assert fetched.read_bytes() == data
+
+
+def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas):
+    blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=1)
+    data = bytes((SERIES_PIECES_MAX + 1) * PIECE_BYTES) + b"end"
+    assert blocks.get(blocks.put("job/x", data)) == data
+    assert replicas.series == [SERIES_PIECES_MAX, 2]
+
+
+def test_a_series_ends_if_a_node_refuses_the_block_or_has_it(blocks, replicas):
+    data = bytes(3 * PIECE_BYTES)
+    blocks.put("job/x", data)
+    replicas.full = {member.address for member in MEMBERS[:3]}
+    replicas.asked.clear()
+    with pytest.raises(ClusterError, match=r"2 of 5.*refused PutPiece: the disk is full"):
+        blocks.put("job/x", data)
+    assert replicas.asked == [(member.address, PutPiece) for member in MEMBERS[:5]]
 
 
 def test_a_majority_is_enough_and_less_is_not(blocks, replicas):

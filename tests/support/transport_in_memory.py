@@ -163,6 +163,15 @@ class MemoryTransport:
         silence.connected = True
         raise silence
 
+    def call_series(self, peer: Address, requests, goes_on, timeout_s: float) -> list[Message]:
+        """See the port."""
+        replies = []
+        for request in requests:
+            replies.append(self.call(peer, request, timeout_s))
+            if not goes_on(replies[-1]):
+                break
+        return replies
+
     def post(self, peer: Address, request: Request, timeout_s: float) -> None:
         """See the port: there are no connections, so nothing is sent."""
 

@@ -1,0 +1,98 @@
+"""A series of requests over one connection, of which the next is sent before a reply is read."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+import pytest
+
+from map_reduce.errors import Unreachable
+from map_reduce.messages import BlockRef, Done, Message, No, PutPiece, Request
+from map_reduce.messages.identifiers import DIGEST_BYTES, Address
+from map_reduce.transport import Handler
+from map_reduce.transport.connection_pool import Connection
+from map_reduce.transport.pyro import PyroTransport
+
+PATIENCE_S = 30.0
+REF = BlockRef("a block", 4, bytes(DIGEST_BYTES))
+PIECES = [Request("", None, PutPiece(REF, offset, b"x")) for offset in range(4)]
+
+Transports = Callable[..., PyroTransport]
+
+
+def serve(server: PyroTransport, handler: Handler) -> Address:
+    address = server.listen(Address("127.0.0.1", 0))
+    server.serve(handler)
+    return address
+
+
+def tell_offset(request: Request) -> Message:
+    return No(str(request.body.offset))
+
+
+def always(reply: Message) -> bool:
+    return True
+
+
+def test_two_requests_are_under_way_and_each_step_has_its_own_deadline(
+    transport: Transports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps, deadlines = [], []
+
+    def note(name: str) -> None:
+        method = getattr(Connection, name)
+
+        def noting(*arguments):
+            steps.append(name)
+            deadlines.append(arguments[-1])
+            return method(*arguments)
+
+        monkeypatch.setattr(Connection, name, noting)
+
+    note("post")
+    note("read_reply")
+    replies = transport().call_series(serve(transport(), tell_offset), PIECES, always, PATIENCE_S)
+    assert replies == [No("0"), No("1"), No("2"), No("3")]
+    assert steps == ["post", *["post", "read_reply"] * 3, "read_reply"]
+    assert deadlines == sorted(set(deadlines))
+
+
+def test_a_series_that_ends_early_leaves_no_reply_in_the_connection(transport: Transports) -> None:
+    client, address = transport(), serve(transport(), tell_offset)
+    replies = client.call_series(address, PIECES, lambda reply: False, PATIENCE_S)
+    assert replies == [No("0"), No("1")]
+    assert client.call(address, PIECES[3], PATIENCE_S) == No("3")
+
+
+def test_a_series_is_repeated_if_its_kept_connection_is_cut(transport: Transports) -> None:
+    client, server = transport(), transport()
+    offsets = []
+
+    def cut_once(request: Request) -> Message:
+        offsets.append(request.body.offset)
+        if offsets == [3, 0]:
+            serving = server._daemons[1].transportServer
+            with serving._lock:
+                serving._served[threading.current_thread()].cut()
+        return tell_offset(request)
+
+    address = serve(server, cut_once)
+    client.call(address, PIECES[3], PATIENCE_S)
+    assert client.call_series(address, PIECES[:2], always, PATIENCE_S) == [No("0"), No("1")]
+    assert offsets == [3, 0, 0, 1]
+
+
+def test_a_series_to_a_frozen_node_fails(transport: Transports) -> None:
+    thawed = threading.Event()
+
+    def freeze(request: Request) -> Message:
+        thawed.wait(PATIENCE_S)
+        return Done()
+
+    address = serve(transport(), freeze)
+    try:
+        with pytest.raises(Unreachable, match=r"no reply to PutPiece within 0\.1 s"):
+            transport().call_series(address, PIECES, always, 0.1)
+    finally:
+        thawed.set()
