@@ -7,6 +7,7 @@ are read from standard input, and a report goes to standard output, both as JSON
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import logging
 import os
@@ -17,7 +18,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -69,8 +70,10 @@ class PersistentCluster(ChaosCluster):
         self._folders = folders
         super().__init__(len(folders), keep_data=True, **options)
 
-    def _folder_of(self, number: int) -> Path | None:
+    def _data_folder(self, number: int) -> Path | None:
         return self._folders[number]
+
+    _folder_of = _data_folder  # its name up to version 0.2
 
     def stop_all(self) -> None:
         """Stop all nodes, like an operator who stops the service on all machines."""
@@ -83,6 +86,24 @@ class PersistentCluster(ChaosCluster):
             except subprocess.TimeoutExpired:
                 print(f"{node} did not stop in {STOP_S_MAX:g} s", file=sys.stderr, flush=True)
                 self.kill(node)
+
+
+@contextlib.contextmanager
+def full_disk(folder: Path) -> Iterator[None]:
+    """Leave 1 MiB free on the disk that is mounted at this folder, until the block ends.
+
+    Raises:
+        OSError: the folder is on a disk that others use too.
+    """
+    if not folder.is_mount():
+        raise OSError(f"{folder} is not a disk of its own, so it must not be filled")
+    filler, free = folder / "filler", os.statvfs(folder)
+    try:
+        with filler.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, free.f_bavail * free.f_frsize - (1 << 20))
+        yield
+    finally:
+        filler.unlink(missing_ok=True)
 
 
 class FaultInjector:
@@ -114,7 +135,7 @@ class FaultInjector:
                 self._inject(kind, node)
                 self._cluster.await_copies()
                 self.counts[kind] += 1
-        except MapReduceError as error:
+        except (MapReduceError, OSError) as error:
             self.problem = str(error)
 
     def _inject(self, kind: str, node: ChaosNode) -> None:
@@ -124,12 +145,8 @@ class FaultInjector:
             self._cluster.resume(node)
         elif kind == "full":
             assert node.data_folder is not None
-            filler = node.data_folder / "filler"
-            free = os.statvfs(filler.parent)
-            with filler.open("wb") as file:
-                os.posix_fallocate(file.fileno(), 0, free.f_bavail * free.f_frsize - (1 << 20))
-            self._stop.wait(FULL_S)
-            filler.unlink()
+            with full_disk(node.data_folder):
+                self._stop.wait(FULL_S)
         else:
             if kind == "stopped":
                 self._cluster.stop(node)
