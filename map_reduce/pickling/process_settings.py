@@ -456,15 +456,20 @@ def _describe_logger(logger: logging.Logger, dumps: Callable[[Any], bytes]) -> t
 
 
 def _creating_package(logger: logging.Logger) -> str:
-    """Return the installed package that makes this logger in its own way when it is imported, as
-    astropy does; "" for others."""
-    kind = type(logger)
-    module = sys.modules.get(kind.__module__)
-    return (
-        ""
-        if kind.__module__ == "logging" or is_user_module(module)
-        else kind.__module__.split(".")[0]
-    )
+    """Return the installed package that makes this logger in its own way when it is imported; ""
+    for others. astropy has a class of loggers, and openai gives its logger a filter, which no
+    worker could unpickle without importing the package."""
+    if package := _installed_package_of(type(logger)):
+        return package
+    package = logger.name.partition(".")[0]
+    return package if {*map(_installed_package_of, logger.filters)} == {package} else ""
+
+
+def _installed_package_of(value: object) -> str:
+    """Return the package that defines this class, function or object's class; "" if that is
+    ``logging`` or the user's."""
+    name = getattr(value, "__module__", None) or "logging"
+    return "" if name == "logging" or is_user_module(sys.modules.get(name)) else name.split(".")[0]
 
 
 def _describe_handler(

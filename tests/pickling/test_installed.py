@@ -195,6 +195,33 @@ def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
         del sys.modules["redact"]
 
 
+def test_a_package_is_not_imported_for_the_filter_of_its_own_logger(tmp_path, monkeypatch):
+    monkeypatch.setattr(process_settings, "is_user_module", lambda module: False)
+    (tmp_path / "chat.py").write_text(
+        "import logging\nclass Redact(logging.Filter):\n    pass\n"
+        "logging.getLogger('chat.client').addFilter(Redact())\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    importlib.import_module("chat")
+    logger = logging.getLogger("chat.client")
+    logger.setLevel(logging.DEBUG)
+    settings = process_settings.capture_settings()["logging"]
+    settings["loggers"] = {"chat.client": settings["loggers"]["chat.client"]}
+    del sys.modules["chat"]
+    logger.filters.clear()
+    logger.setLevel(logging.NOTSET)
+    try:
+        process_settings._set_logging(settings)
+        assert "chat" not in sys.modules
+        chat = importlib.import_module("chat")
+        assert (logger.level, [*map(type, logger.filters)]) == (logging.DEBUG, [chat.Redact])
+    finally:
+        sys.modules.pop("chat", None)
+        logger.filters.clear()
+        logger.setLevel(logging.NOTSET)
+
+
 def test_a_setting_that_needs_a_missing_package_is_left_out():
     filters = {"log filter 0": b"conly_there\npay\n."}
     lonely = {"lonely": (logging.NOTSET, True, False, [], filters, "")}
