@@ -61,7 +61,9 @@ class TokenList:
     def _names(self) -> dict[int, str]:
         """The names of objects by ``id``. Of several, the first in the module that was imported
         first counts: names that are added later, such as a loop's variable, do not change it."""
-        own = [(name, module) for name, module in [*sys.modules.items()] if is_user_module(module)]
+        own = [
+            (name, module) for name, module in sys.modules.copy().items() if is_user_module(module)
+        ]
         names: dict[int, str] = {}
         for module_name, module in sorted(own, key=lambda pair: pair[0] in MAIN_NAMES):
             for name, value in markers.iter_members(module):

@@ -151,7 +151,7 @@ def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
     kinds = object, getattr(sys.modules.get("random"), "Random", object)
     return {
         id(value): (module, name)
-        for module, loaded in [*sys.modules.items()]
+        for module, loaded in sys.modules.copy().items()
         if type(loaded) is types.ModuleType and not is_user_module(loaded)
         for name, value in [*vars(loaded).items()]
         if type(value) in kinds

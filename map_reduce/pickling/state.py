@@ -161,7 +161,7 @@ def installed_globals() -> dict[int, tuple[str, str]]:
     code = {*ATOMS, types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType, tuple}
     return {
         id(value): (module_name, name)
-        for module_name, module in reversed([*sys.modules.items()])
+        for module_name, module in reversed(sys.modules.copy().items())
         if type(module) is types.ModuleType and not ownership.is_user_module(module)
         for name, value in [*vars(module).items()]
         if type(value) not in code

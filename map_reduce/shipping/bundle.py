@@ -652,7 +652,7 @@ class BundleBuilder:
 def _own_modules() -> list[types.ModuleType]:
     """Return the user's own modules that are loaded."""
     own = []
-    for name, module in [*sys.modules.items()]:
+    for name, module in sys.modules.copy().items():
         if _INSTALLED.get(name) is not module:
             if is_user_module(module):
                 own.append(module)

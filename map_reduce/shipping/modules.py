@@ -65,7 +65,8 @@ class ModuleSources:
 
     def loaded(self) -> list[types.ModuleType]:
         """Return the modules with a source that the script has imported, in its order."""
-        return [module for name, module in [*sys.modules.items()] if name in self._found]
+        # A list of all items would make thousands of tuples, which start full garbage collections.
+        return [module for name, module in sys.modules.copy().items() if name in self._found]
 
     def require_imports(self, code: types.CodeType, package: str) -> Iterator[str]:
         """Add the modules that a function imports when it runs, and yield their names."""

@@ -193,7 +193,7 @@ def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
         elif issubclass(type(value), type | types.FunctionType):
             named.add(value.__module__)
     roots = {str(name).partition(".")[0] for name in named} - MAIN_NAMES
-    loaded = [*sys.modules.items()]
+    loaded = sys.modules.copy().items()
     return [
         item for name, item in loaded if name.partition(".")[0] in roots and is_user_module(item)
     ]
