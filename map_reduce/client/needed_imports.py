@@ -81,6 +81,9 @@ def _runs_later(function: types.FunctionType) -> bool:
 def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str, str]:
     """Return the globals that a worker can only get by a leading import, each with its package."""
     imported: dict[str, str] = {}
+    parents = (name.rsplit(".", depth)[0] for depth in range(1, name.count(".") + 1))
+    if any("import" in (read_own_source(parent) or "") for parent in parents):
+        return imported  # they run first, and can provide a package
     for module, variables in _parse_leading_imports(read_own_source(name) or ""):
         top = module.partition(".")[0]
         if read_own_source(top) is not None:
@@ -108,6 +111,8 @@ def _parse_leading_imports(source: str) -> tuple[tuple[str, tuple[str, ...]], ..
     except SyntaxError:  # a warning of the parser, if the script turns warnings into errors
         return ()
     for node in statements:
+        if getattr(node, "is_lazy", False):  # since Python 3.15
+            continue
         if isinstance(node, ast.Import):
             imports += [(it.name, (it.asname or it.name.partition(".")[0],)) for it in node.names]
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:

@@ -95,7 +95,7 @@ def test_workers_have_this_package():
         ServerInterface(Silent())
 
 
-@pytest.mark.parametrize("given", [3, object(), "flink://127.0.0.1:1"])
+@pytest.mark.parametrize("given", [3.5, object(), "flink://127.0.0.1:1"])
 def test_an_invalid_engine_is_refused(given):
     with pytest.raises(ConfigError, match=r"(?i)spark"):
         ServerInterface(given)

@@ -318,3 +318,9 @@ def test_a_job_without_input_saves_a_parquet_file(server, tmp_path):
     job = server.startup([], lambda _, key: [(key, 1)], reducers.sum, save_as="parquet")
     [path] = job.save(tmp_path / "out")
     assert parquet.read_table(path).num_rows == 0
+
+
+def test_a_folder_behind_a_missing_one_is_checked(read, tmp_path):
+    read([1]).save(tmp_path / "mine")
+    with pytest.raises(OutputError, match="overwrite"):
+        read([2]).save(tmp_path / "new" / ".." / "mine")

@@ -53,6 +53,8 @@ class FolderDestination:
         if self._path.is_file():
             raise is_file_error(self)
         with self._translating_errors():
+            if ".." in self._path.parts:  # after a missing folder, it can lead to one that exists
+                self._path.mkdir(parents=True, exist_ok=True)
             if missing := list_missing_folders(self._path):
                 trial = missing[-1].parent / f".trial-{os.urandom(8).hex()}"
                 trial.mkdir()
