@@ -8,8 +8,9 @@ There are two such cases:
   first branch: itself, or in a function that it calls there. The import alone is no reason, because
   workers skip a statement that fails in a module that the script has loaded (``module_loader.py``).
 
-Any other statement can make a package importable, and so can a module of the user. So the imports
-after them do not count, and neither do those inside a function that is called.
+Any other statement can make a package importable. So the imports after one do not count, and
+neither do those inside a function that is called. The user's modules that the script has loaded run
+first in a worker. If one of them has more than definitions, only its own first imports can count.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ import ast
 import inspect
 import sys
 import types
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
 from map_reduce.execution.pipeline import spreading
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
-from map_reduce.shipping.modules import read_own_source
+from map_reduce.shipping.modules import UsedModules, read_own_source
 from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
 
 
-def find_certain_imports(function: object, installed: Collection[str]) -> Iterator[tuple[str, str]]:
-    """Yield those of the ``installed`` top-level modules, each with the place of its import."""
+def find_certain_imports(function: object, used: UsedModules) -> Iterator[tuple[str, str]]:
+    """Yield installed top-level modules, each with the place of its import."""
     while isinstance(function, partial | types.MethodType):
         if isinstance(function, types.MethodType):
             function = function.__func__
@@ -39,10 +40,12 @@ def find_certain_imports(function: object, installed: Collection[str]) -> Iterat
             function = function.func
     if isinstance(function, types.FunctionType):
         names = find_leading_imports(function.__code__)
-        imported = _follow_imports(names, function.__qualname__, set())
-        for top, place in (*imported, *_follow_globals(function, set())):
+        imported = [*_follow_imports(names, function.__qualname__, set())]
+        if imported and _runs_code(used.own):
+            imported = []
+        for top, place in (*imported, *_follow_globals(function, used.own, set())):
             is_stand_in = getattr(sys.modules.get(top), "__name__", top) != top
-            if top in installed and not is_stand_in:
+            if top in used.installed and not is_stand_in:
                 yield top, place
 
 
@@ -57,20 +60,22 @@ def _follow_imports(names: Iterable[str], place: str, seen: set[str]) -> Iterato
         return
 
 
-def _follow_globals(function: types.FunctionType, seen: set[object]) -> Iterator[tuple[str, str]]:
+def _follow_globals(
+    function: types.FunctionType, own: set[str], seen: set[object]
+) -> Iterator[tuple[str, str]]:
     namespace, name = function.__globals__, function.__globals__.get("__name__", "")
     if function in seen or not is_user_module(sys.modules.get(name)):
         return
     seen.add(function)
     imported = {} if name in MAIN_NAMES else _find_imported_globals(name, namespace)
     for (first, *attributes), is_called in find_leading_globals(function.__code__):
-        if first in imported:
+        if first in imported and not _runs_code(own - {name}):
             yield imported[first], f"the module {name}"
         value = namespace.get(first)
         for attribute in attributes:
             value = vars(value).get(attribute) if type(value) is types.ModuleType else None
         if is_called and type(value) is types.FunctionType and not _runs_later(value):
-            yield from _follow_globals(value, seen)
+            yield from _follow_globals(value, own, seen)
 
 
 def _runs_later(function: types.FunctionType) -> bool:
@@ -81,9 +86,6 @@ def _runs_later(function: types.FunctionType) -> bool:
 def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str, str]:
     """Return the globals that a worker can only get by a leading import, each with its package."""
     imported: dict[str, str] = {}
-    parents = (name.rsplit(".", depth)[0] for depth in range(1, name.count(".") + 1))
-    if any("import" in (read_own_source(parent) or "") for parent in parents):
-        return imported  # they run first, and can provide a package
     for module, variables in _parse_leading_imports(read_own_source(name) or ""):
         top = module.partition(".")[0]
         if read_own_source(top) is not None:
@@ -100,6 +102,31 @@ def _find_package(value: Any) -> str:
     if is_named and getattr(sys.modules.get(value.__module__), value.__name__, None) is value:
         return str(value.__module__).partition(".")[0]
     return ""
+
+
+def _runs_code(own: set[str]) -> bool:
+    return not all(
+        _only_defines(read_own_source(name) or "") for name in own if name in sys.modules
+    )
+
+
+@lru_cache(maxsize=256)
+def _only_defines(source: str) -> bool:
+    """Whether a module has nothing but imports, functions, classes and plain constants."""
+    try:
+        return all(map(_is_definition, ast.parse(source).body))
+    except SyntaxError:  # as below
+        return False
+
+
+def _is_definition(node: ast.stmt) -> bool:
+    if isinstance(node, ast.Expr | ast.Assign | ast.AnnAssign):
+        return not any(
+            isinstance(part, ast.Call | ast.Attribute | ast.Subscript) for part in ast.walk(node)
+        )
+    return isinstance(
+        node, ast.Import | ast.ImportFrom | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
+    )
 
 
 @lru_cache(maxsize=256)

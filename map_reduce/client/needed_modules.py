@@ -8,13 +8,14 @@ not unpickle, so no record is mapped anyway.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.errors import InputError
 from map_reduce.job import Job
 from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split
 from map_reduce.readers.storage.local import is_address
+from map_reduce.shipping.modules import UsedModules
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.plan import PipelinePlan
@@ -42,16 +43,12 @@ _KINDS = {"table": "pyarrow", "batches": "pyarrow", "workbook": "openpyxl"}
 """The module for each kind of records that needs a package."""
 
 
-def list_for_work(work: Job | PipelinePlan, installed: Collection[str]) -> Iterator[NeededModule]:
-    """Yield what the functions and the output need.
-
-    Args:
-        installed: the top-level modules that the functions use, and that are not sent with them.
-    """
+def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[NeededModule]:
+    """Yield what the functions and the output need."""
     if isinstance(work, Job):
         yield from _list_for_format(work.save_as)
         for own in (work.map, work.reduce):
-            yield from list_for_function(own, installed)
+            yield from list_for_function(own, used)
         return
     from map_reduce.execution.pipeline import plan  # late: a job does not need it
 
@@ -65,15 +62,15 @@ def list_for_work(work: Job | PipelinePlan, installed: Collection[str]) -> Itera
                 purpose = f"for map_batches(format={function.format!r})"
                 yield from (NeededModule(name, name, purpose) for name in function.modules)
                 function = function.function
-            yield from list_for_function(function, installed)
+            yield from list_for_function(function, used)
 
 
-def list_for_function(function: object, installed: Collection[str]) -> Iterator[NeededModule]:
-    """Yield what every call of a user's function needs; ``installed`` is as above."""
-    if installed:
+def list_for_function(function: object, used: UsedModules) -> Iterator[NeededModule]:
+    """Yield what every call of a user's function needs."""
+    if used.installed:
         from map_reduce.client.needed_imports import find_certain_imports  # late: many use none
 
-        for module, place in find_certain_imports(function, installed):
+        for module, place in find_certain_imports(function, used):
             yield NeededModule(module, "", f"for the import in {place}")
 
 

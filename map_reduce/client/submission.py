@@ -87,6 +87,7 @@ from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
+from map_reduce.shipping.modules import UsedModules
 from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.user_name import user_name
 from map_reduce.util.user_warnings import warnings_so_far
@@ -313,13 +314,13 @@ class _Submission:
         self._session = session
         self._job = job
         self._slots = slots
-        self._packages: set[str] = set()
+        self._used = UsedModules()
         self._avoided: frozenset[Member] = frozenset()
         self.pickled = pickle_functions(
             job,
             private=session.is_private,
             chained=chained,
-            packages=self._packages,
+            used=self._used,
             converters=converters,
         )
         self._secrets = find_held_secrets(self.pickled, session.is_private)
@@ -349,11 +350,11 @@ class _Submission:
         from map_reduce.client.needed_modules import list_for_work
 
         policy = self._job.options.on_package_mismatch
-        self._require([*list_for_work(work, () if policy == "ignore" else self._packages)])
-        if self._packages:
+        self._require([*list_for_work(work, UsedModules() if policy == "ignore" else self._used)])
+        if packages := self._used.installed:
             from map_reduce.client import package_check
 
-            self._avoid(package_check.check_packages(self._session, self._packages, policy))
+            self._avoid(package_check.check_packages(self._session, packages, policy))
         return self._avoided
 
     def check_readers(self, split_input: SplitInput) -> frozenset[Member]:

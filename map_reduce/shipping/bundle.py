@@ -46,7 +46,7 @@ from map_reduce.pickling.stand_ins import installed_stand_ins
 from map_reduce.pickling.working_folder import stamp_folder
 from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.installed_imports import select_packages
-from map_reduce.shipping.modules import ModuleSources
+from map_reduce.shipping.modules import ModuleSources, UsedModules
 from map_reduce.shipping.process_objects import (
     list_generator_types,
     process_object_reducers,
@@ -105,7 +105,7 @@ def pickle_with_bundle(
     *,
     private: bool = False,
     chained: bool = False,
-    packages: set[str] | None = None,
+    used: UsedModules | None = None,
     has_seed: bool = False,
 ) -> bytes:
     """Return a pickle of ``value`` that first loads what it needs; ``pickle.loads`` opens it.
@@ -113,7 +113,7 @@ def pickle_with_bundle(
     Args:
         private: whether to send all environment variables.
         chained: whether to send the classes that earlier jobs have sent, as they are now.
-        packages: a set to which the installed top-level modules that ``value`` uses are added.
+        used: the modules that ``value`` uses are added to it.
         has_seed: whether the job has one, so that workers need not watch its random generators.
 
     Raises:
@@ -133,8 +133,8 @@ def pickle_with_bundle(
         pickled = b""  # it can be large
         builder = BundleBuilder(bytes_max, shared, chained)
         pickled = _build_pickle(value, builder, private, has_seed)
-    if packages is not None:
-        packages |= builder.packages
+    if used is not None:
+        builder.add_modules_to(used)
     return pickled
 
 
@@ -306,6 +306,10 @@ class BundleBuilder:
     def pickler(self, file: Any) -> ArrayPickler:
         """Return a pickler that notes what it sends by name."""
         return _TrackingPickler(file, self, "")
+
+    def add_modules_to(self, used: UsedModules) -> None:
+        used.installed.update(self.packages)
+        used.own.update(self._sources.list_names())
 
     def build(self, private: bool) -> arrival.CodeBundle:
         """Return everything that the pickled values need."""

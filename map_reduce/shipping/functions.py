@@ -14,6 +14,7 @@ from map_reduce.job import Job
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.bundle import pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
+from map_reduce.shipping.modules import UsedModules
 from map_reduce.util.bytecode import is_same_function
 
 FUNCTIONS_BYTES_MAX = 4 << 30
@@ -25,7 +26,7 @@ def pickle_functions(
     *,
     private: bool = False,
     chained: bool = False,
-    packages: set[str] | None = None,
+    used: UsedModules | None = None,
     converters: Mapping[int, Any] | None = None,
 ) -> bytes:
     """Return the job's pickled :class:`JobFunctions`, with all that they need of the user's
@@ -35,7 +36,7 @@ def pickle_functions(
         private: only this user's own workers on this machine see the pickle, so it can contain all
             environment variables, secrets included.
         chained: the input is in the cluster already, as the results of a job or as a dataset.
-        packages: a set to which the installed top-level modules that the job uses are added.
+        used: the modules that the job uses are added to it.
         converters: the functions in ``types=`` of its inputs.
 
     Raises:
@@ -49,7 +50,7 @@ def pickle_functions(
             bytes_max=FUNCTIONS_BYTES_MAX,
             private=private,
             chained=chained,
-            packages=packages,
+            used=used,
             has_seed=job.options.seed is not None,
         ),
     )

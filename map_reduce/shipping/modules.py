@@ -36,6 +36,16 @@ class _ModuleText(NamedTuple):
     """All import statements, also those inside its functions."""
 
 
+class UsedModules:
+    """The names of the modules that pickled functions use."""
+
+    def __init__(self) -> None:
+        self.installed: set[str] = set()
+        """Top-level modules that the nodes must have."""
+        self.own: set[str] = set()
+        """The user's modules that are sent as source, and that workers run."""
+
+
 class ModuleSources:
     """Collects the modules that one job needs."""
 
@@ -62,6 +72,10 @@ class ModuleSources:
 
     def has_source(self, name: str) -> bool:
         return name in self._found
+
+    def list_names(self) -> list[str]:
+        """Return the names of the modules with a source."""
+        return [*self._found]
 
     def loaded(self) -> list[types.ModuleType]:
         """Return the modules with a source that the script has imported, in its order."""

@@ -1,33 +1,54 @@
 """Imports that look certain, and are not."""
 
-import importlib
+import importlib.util
 import sys
 
 import pytest
 
 from map_reduce.client.needed_imports import find_certain_imports
+from map_reduce.shipping.modules import UsedModules
+
+
+def using(*installed, own=()):
+    used = UsedModules()
+    used.installed.update(installed)
+    used.own.update(own)
+    return used
 
 
 @pytest.mark.parametrize(
-    ("init", "needed"),
+    ("other", "is_certain"),
     [
-        ("'A package.'", [("psutil", "the module shimmed.inner.work")]),
-        ("import sys\nsys.modules.setdefault('psutil', sys)", []),
+        ("", True),
+        ("'Text.'\nimport os\nfrom sys import path\nSIZES: list = [1, 2 * 3]", True),
+        ("def f(): print()\nclass C: pass", True),
+        ("import sys\nsys.modules.setdefault('psutil', sys)", False),
+        ("import sys\nsys.modules['psutil'] = sys", False),
+        ("from sys import modules\nmodules['psutil'] = modules['os']", False),
+        ("from sys import path\npath += ['elsewhere']", False),
+        ("try: import psutil\nexcept ImportError: pass", False),
     ],
 )
-def test_a_package_above_a_module_can_provide_its_import(tmp_path, monkeypatch, init, needed):
-    importlib.import_module("psutil")
-    (tmp_path / "shimmed/inner").mkdir(parents=True)
-    (tmp_path / "shimmed/__init__.py").write_text(init)
-    (tmp_path / "shimmed/inner/__init__.py").touch()
-    (tmp_path / "shimmed/inner/work.py").write_text("import psutil\ndef use(): return psutil.pids")
+def test_another_module_can_provide_an_import(tmp_path, monkeypatch, other, is_certain):
+    (tmp_path / "own_other.py").write_text(other)
+    (tmp_path / "own_work.py").write_text("import psutil\ndef use(): return psutil.pids\nuse()")
     monkeypatch.syspath_prepend(tmp_path)
-    work = importlib.import_module("shimmed.inner.work")
+    work = importlib.import_module("own_work")
+    spec = importlib.util.find_spec("own_other")  # it counts as loaded, but must not run here
+    monkeypatch.setitem(sys.modules, "own_other", importlib.util.module_from_spec(spec))
+
+    def late():
+        import psutil
+
+        return psutil
+
     try:
-        assert [*find_certain_imports(work.use, {"psutil"})] == needed
+        found = find_certain_imports(work.use, using("psutil", own=["own_work", "own_other"]))
+        assert [*found] == [("psutil", "the module own_work")] * is_certain
+        found = find_certain_imports(late, using("psutil", own=["own_other"]))
+        assert [module for module, _ in found] == ["psutil"] * is_certain
     finally:
-        for name in ("shimmed", "shimmed.inner", "shimmed.inner.work"):
-            del sys.modules[name]
+        del sys.modules["own_work"]
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports need Python 3.15")
@@ -40,5 +61,5 @@ def test_a_lazy_import_is_not_certain(tmp_path, monkeypatch):
 
         return lazy_helper
 
-    found = find_certain_imports(use, {"psutil", "pytest"})
+    found = find_certain_imports(use, using("psutil", "pytest"))
     assert [module for module, _ in found] == ["pytest"]

@@ -34,6 +34,7 @@ from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.pipeline.submitted_calls import run_call
 from map_reduce.job import Job, Options
 from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.modules import UsedModules
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -107,24 +108,24 @@ class _CallJob:
         return handle
 
     def pickle_code(self, definitions: Definitions, function: object) -> CodeBytes:
-        session, packages = self._session, set[str]()
+        session, used = self._session, UsedModules()
         program = PipelineProgram(self._pipeline(definitions)._plan("", plan.StoreItems()).plan)
         job = Job(program, program, None, self._name, self._options)
         try:
-            data = pickle_functions(job, private=session.is_private, packages=packages)
+            data = pickle_functions(job, private=session.is_private, used=used)
         except FunctionError:
             _name_unpicklable(definitions)
             raise
-        if packages and not session.is_embedded:
+        if used.installed and not session.is_embedded:
             from map_reduce.client import needed_modules, package_check
 
             with contextlib.suppress(ClusterError):  # the job's start waits for that, or reports it
                 session.recent_members()
             policy = self._options.on_package_mismatch
             if policy != "ignore":  # other definitions are arguments, which may never be called
-                needs = needed_modules.list_for_function(function, packages)
+                needs = needed_modules.list_for_function(function, used)
                 package_check.require_modules(session, needs)
-            package_check.check_packages(session, packages, policy)
+            package_check.check_packages(session, used.installed, policy)
         secrets = find_held_secrets(data, session.is_private)
         return CodeBytes(data, describe_imports(session, data), secrets)
 

@@ -196,7 +196,6 @@ OWN_MODULES = {
         def packs(item): return len(lz4.frame.compress(b""))
         def makes(item): return Workbook().sheetnames
         def calls(item): return 1 + packs(item)
-        def imports(item): import own_unloaded
 
         def unrelated(item): return os.sep
         def reads_data(item): return version
@@ -232,7 +231,6 @@ def own(monkeypatch, tmp_path):
         ("packs", "lz4, which it needs for the import in the module own_loaded"),
         ("makes", "openpyxl, which"),
         ("calls", "lz4, which"),
-        ("imports", "lz4, which it needs for the import in the module own_inner"),
     ],
 )
 def test_an_import_at_the_top_of_an_own_module_is_refused(server, refused, own, name, text):
@@ -240,6 +238,16 @@ def test_an_import_at_the_top_of_an_own_module_is_refused(server, refused, own, 
     refused(lambda note: server.read([1]).map(note).map(function).collect(), text)
     with pytest.raises(MapReduceError, match="No module named"):  # so the refusal was right
         list(server.map(function, [1], options=Options(on_package_mismatch="ignore")))
+
+
+def test_an_import_is_followed_into_modules_that_the_script_has_not_loaded(server, refused, own):
+    def imports(item):
+        import own_unloaded
+
+        return own_unloaded
+
+    text = "lz4, which it needs for the import in the module own_inner"
+    refused(lambda note: server.read([1]).map(note).map(imports).collect(), text)
 
 
 def test_a_function_of_the_script_is_followed_into_an_own_module(server, refused, own):
@@ -253,6 +261,25 @@ def test_an_own_module_whose_missing_import_is_not_used_is_no_reason(server, own
     for function in (*functions, own.imports_guarded, own.imports_provided, own.provides):
         rows = rows.map(function)
     assert rows.collect() == [None]
+
+
+def test_a_module_can_provide_a_package_for_another(server, monkeypatch, tmp_path):
+    (tmp_path / "own_fallback.py").write_text(
+        "import sys, zlib\ntry: import lz4\nexcept ImportError: sys.modules['lz4'] = zlib"
+    )
+    (tmp_path / "own_work.py").write_text(
+        "import lz4\ndef top(item): return lz4.__name__\n"
+        "def late(item):\n import lz4\n return item, lz4.__name__"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    script = {"__name__": "__main__"}
+    try:
+        exec("import own_fallback, own_work\nfirst = lambda item: own_fallback and item", script)
+        rows = server.read([1]).map(script["first"])
+        work = script["own_work"]
+        assert rows.map(work.top).map(work.late).collect() == [("zlib", "zlib")]
+    finally:
+        del sys.modules["own_fallback"], sys.modules["own_work"]
 
 
 def test_a_module_that_an_earlier_step_provides_needs_the_option_that_the_error_names(server):
