@@ -10,7 +10,8 @@ There are two such cases:
 
 Any other statement can make a package importable. So the imports after one do not count, and
 neither do those inside a function that is called. The user's modules that the script has loaded run
-first in a worker. If one of them has more than definitions, only its own first imports can count.
+first in a worker. If one of them has more than definitions, only its own first imports can count;
+if two have, none do.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from map_reduce.execution.pipeline import spreading
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.shipping.modules import UsedModules, read_own_source
 from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
+
+_FALSE_IN_WORKERS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 
 
 def find_certain_imports(function: object, used: UsedModules) -> Iterator[tuple[str, str]]:
@@ -120,7 +123,11 @@ def _only_defines(source: str) -> bool:
 
 
 def _is_definition(node: ast.stmt) -> bool:
-    if isinstance(node, ast.Expr | ast.Assign | ast.AnnAssign):
+    if isinstance(node, ast.If):
+        return ast.unparse(node.test) in _FALSE_IN_WORKERS and not node.orelse
+    if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+        return node.value is None or _is_definition(ast.Expr(node.value))
+    if isinstance(node, ast.Expr | ast.Assign):
         return not any(
             isinstance(part, ast.Call | ast.Attribute | ast.Subscript) for part in ast.walk(node)
         )

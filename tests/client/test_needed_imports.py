@@ -20,8 +20,11 @@ def using(*installed, own=()):
     ("other", "is_certain"),
     [
         ("", True),
-        ("'Text.'\nimport os\nfrom sys import path\nSIZES: list = [1, 2 * 3]", True),
+        ("'Text.'\nimport os\nfrom sys import path\nSIZES: list[int] = [1, 2 * 3]", True),
         ("def f(): print()\nclass C: pass", True),
+        ('if __name__ == "__main__": print()', True),
+        ('if __name__ != "__main__": print()', False),
+        ('if __name__ == "__main__": pass\nelse: print()', False),
         ("import sys\nsys.modules.setdefault('psutil', sys)", False),
         ("import sys\nsys.modules['psutil'] = sys", False),
         ("from sys import modules\nmodules['psutil'] = modules['os']", False),
