@@ -15,9 +15,12 @@ from map_reduce.session.local_cluster import LocalCluster
 RING_SIZES = (1, 2, 3, 4, 5)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def ring_of() -> Iterator[Callable[[int], Session]]:
-    """``ring_of(n)``: access to a ring of n nodes, for n in RING_SIZES."""
+    """``ring_of(n)``: access to a ring of n nodes, for n in RING_SIZES.
+
+    The rings end with the module, because their upkeep would slow down all later tests.
+    """
     rings: dict[int, MemoryRing] = {}
     try:
         for size in RING_SIZES:
