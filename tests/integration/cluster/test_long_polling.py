@@ -23,6 +23,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
 from map_reduce.jobs.master import long_poll
+from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import GetCheck, GetJob, JobStatus, Message, Ping, Pong
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
@@ -210,14 +211,25 @@ def test_more_clients_than_the_bound_wait_and_others_are_answered(
         assert job.result(WAIT_S) == {0: 1}
 
 
-def test_a_node_that_leaves_answers_its_waiting_clients(tmp_path: Path) -> None:
+def test_a_node_that_leaves_answers_its_waiting_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gate = tmp_path / "gate"
+    noted, note = set(), ChangeListeners.note
+
+    def note_and_record(changes: ChangeListeners, name: str) -> None:
+        note(changes, name)
+        noted.add((changes, name))
+
+    monkeypatch.setattr(ChangeListeners, "note", note_and_record)
     ring = MemoryRing(2)
     try:
         submitted = submit(ring.access, Job(waiting_for(gate), total), describe_inputs([1]), 1)
         assert submitted.master is not None
         address = submitted.master.address
         node = next(node for node in ring.nodes if node.address == address)
+        # The start of the job can come after its submission, and would end the hold too.
+        eventually(lambda: (node._holds._changes, submitted.job_id) in noted)
         message = GetJob(submitted.job_id, hold_s=WAIT_S, begun=True)
         with ThreadPoolExecutor(2) as threads:
             call = threads.submit(
