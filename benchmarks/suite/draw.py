@@ -24,10 +24,10 @@ PANELS = {
 
 COLOURS = ("#1b6ca8", "#b9770e")
 WIDTH, LEFT, ROW = 760, 310, 18
-TICKS = (0.0625, 0.125, 0.25, 0.5, 1, 2, 4, 8, 16)
+TICKS = (0.0625, 0.125, 0.25, 0.5, 1, 2, 4, 8, 16, 32)
 """The scale is logarithmic, so that twice as slow is as far from 1 as twice as fast."""
 
-TICK_WIDTH = 50
+TICK_WIDTH = 47
 
 
 def read_rows(page: str, heading: str) -> Iterator[dict[str, str]]:
