@@ -100,8 +100,9 @@ def waiting_for(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
 
 
 def run(access: Session, seconds: float) -> None:
+    began_s = time.monotonic()  # the work can begin before the submission returns
     submitted = submit(access, Job(sleeping, total), describe_inputs([seconds]), 1)
-    job = JobHandle(access, submitted, "", show_progress=False, began_s=time.monotonic())
+    job = JobHandle(access, submitted, "", show_progress=False, began_s=began_s)
     assert job.result(WAIT_S) == {0: 1}
     assert job.report.time_s >= seconds
 
