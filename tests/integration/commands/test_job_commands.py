@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -58,7 +59,9 @@ def server(address: str) -> Iterator[ServerInterface]:
     with ServerInterface(address, quiet=True) as interface:
         yield interface
         for job in interface.jobs():
-            interface.attach(job.id).release()
+            # A node lists a job that the test has released until it has heard of that.
+            with contextlib.suppress(JobLostError):
+                interface.attach(job.id).release()
         forgotten(interface)
 
 
