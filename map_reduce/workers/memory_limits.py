@@ -36,9 +36,15 @@ def lower_limit(first_mb: int, other_mb: int) -> int:
 
 
 class MemoryBound:
-    """Limits memory inside the ``with`` block to this many MiB; 0: no limit."""
+    """Limits memory inside the ``with`` block.
 
-    def __init__(self, mb_max: int) -> None:
+    Args:
+        mb_max: the limit in MiB; 0: no limit.
+        exempt_bytes: memory in use that does not count.
+    """
+
+    def __init__(self, mb_max: int, exempt_bytes: int = 0) -> None:
+        self._exempt_bytes = exempt_bytes
         self._bytes_max = mb_max << 20 if sys.platform.startswith("linux") else 0
         self._lock = threading.Lock()
         self._before: tuple[int, int] | None = None
@@ -49,7 +55,7 @@ class MemoryBound:
         if self._bytes_max:
             self._before = resource.getrlimit(resource.RLIMIT_DATA)
             if not self.check():
-                self._set(2 * self._bytes_max)
+                self._set(self._exempt_bytes + 2 * self._bytes_max)
         return self
 
     def __exit__(
@@ -78,6 +84,7 @@ class MemoryBound:
                 used, reserved = _in_use_and_reserved()
             except (OSError, MemoryError):
                 return False  # no descriptor or no memory is free: the limit stays as it is
+            used -= self._exempt_bytes
             self._is_close = used > CLOSE_SHARE * self._bytes_max
             if used <= self._bytes_max:
                 self._stop_bytes = 0

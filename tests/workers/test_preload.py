@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import importlib
+import itertools
 import os
 import pickle
 import random
 import subprocess
 import sys
+import types
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +66,36 @@ def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> 
     assert was_ahead[:2] == [False, False]
     for numbers in zip(*drawn, strict=True):
         assert len(set(numbers)) == len(drawn)  # a fork that begins with packages has its own seeds
+
+
+def test_the_packages_of_earlier_jobs_do_not_count_against_a_limit_of_memory(
+    scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "bulky.py").write_text("import numpy\nTABLE = b'x' * (150 << 20)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(ownership, "is_user_module", lambda module: False)
+    monkeypatch.setitem(sys.modules, "bulky", types.ModuleType("bulky"))
+    jobs = map(str, itertools.count())
+
+    def load(index: int, item: Any) -> Any:
+        with open(f"/proc/{os.getppid()}/maps") as maps:
+            yield "is ahead", "_multiarray_umath" in maps.read()
+
+    def fill(index: int, size_mb: int) -> Any:
+        assert "bulky" in sys.modules
+        yield "size", len(b"x" * (size_mb << 20)) >> 20
+
+    def outcome_of_filling(size_mb: int) -> Any:
+        wanted = order(fill, [size_mb], job_id=next(jobs))
+        rules = msgspec.structs.replace(wanted.rules, memory_mb_max=128)
+        return start(pool, msgspec.structs.replace(wanted, rules=rules)).outcome()
+
+    with process_pool(scratch, in_script=True) as pool:
+        for _ in range(2):
+            pool._spawner.learn(JobKey(next(jobs), b""), Imported(("bulky",), {}))
+        wait_for(lambda: run(pool, load, [0], job_id=next(jobs))["is ahead"] == [True])
+        assert result_of(outcome_of_filling(60)) == {"size": [60]}
+        assert "MemoryError" in str(outcome_of_filling(300))
 
 
 def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(

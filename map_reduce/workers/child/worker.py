@@ -67,6 +67,7 @@ from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
 from map_reduce.workers.child.leftovers import Leftovers, file_identity
+from map_reduce.workers.child.preload import measure_own_memory, preloaded_bytes
 from map_reduce.workers.confinement import Limits, confine
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
@@ -209,7 +210,7 @@ class WorkerProcess:
                 tracker.note = _trace_callback(trace)
             rules = msgspec.structs.replace(run.order.rules, memory_mb_max=mb_max)
             order = msgspec.structs.replace(run.order, rules=rules)
-            self._memory_limit = MemoryBound(mb_max)
+            self._memory_limit = MemoryBound(mb_max, preloaded_bytes())
             bound = spill_threshold(mb_max, self._limits.slots)
             pickled = open_functions(run.local.functions) if self._functions is None else None
             with self._memory_limit:
@@ -226,7 +227,7 @@ class WorkerProcess:
                         self._stdout_bytes_at_load = self._output.stdout_bytes
                     if time.process_time() - cpu_s > LONG_IMPORT_S:
                         self._connection.send(Imported(*arrival.imported_packages(known)))
-                gauge = MemoryGauge(bound)
+                gauge = MemoryGauge(bound, measure_own_memory)
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 watch.begin(time.monotonic())
