@@ -212,6 +212,22 @@ def test_a_task_goes_on_if_its_slot_is_no_longer_needed():
     assert not task.is_preempted
 
 
+def test_a_node_is_watched_until_its_preempted_task_can_go_on():
+    node = Node(slots=1)
+    node.add("long", tasks=1)
+    node.run(10)
+    [task] = node.ends_s
+    node.add("new", tasks=1)
+    while not task.is_preempted:
+        node.run(TICK_S)
+    [other] = node.ends_s.keys() - {task}
+    node.queue.end(other)  # its slot is kept for a moment, for a next task that does not come
+    while node.queue.is_contested:
+        node.queue.rebalance()
+        node.now_s += TICK_S
+    assert not task.is_preempted
+
+
 def test_a_job_takes_no_more_than_it_can_use():
     node = busy_node()
     node.add("one task", tasks=1, priority=100)

@@ -82,9 +82,12 @@ class FairQueue:
 
     @property
     def is_contested(self) -> bool:
-        """Whether several jobs are here, and tasks wait or run in extra slots. As long as that is
-        so, call :meth:`rebalance` several times a second."""
-        return len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots)
+        """Whether several jobs are here and tasks wait or run in extra slots, or a task is
+        preempted. As long as that is so, call :meth:`rebalance` several times a second."""
+        if len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots):
+            return True
+        preempted_jobs = (share for share in self._shares.values() if share.was_preempted)
+        return any(task.is_preempted for share in preempted_jobs for task in share.running)
 
     def rebalance(self) -> list[Assignment]:
         """Divide the slots anew. Returns the tasks whose ``is_preempted`` has changed."""
