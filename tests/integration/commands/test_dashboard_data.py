@@ -7,6 +7,7 @@ import json
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.client.server_interface import ServerInterface
@@ -25,8 +26,9 @@ def told(shown: ClusterSource, question: str) -> Any:
 
 def test_a_ring_in_order(ring_of: Any) -> None:
     shown = ClusterSource(ring_of(3), "here")
+    eventually(lambda: told(shown, "ring")["whole"])  # lists of successors fill after the joins
     ring = told(shown, "ring")
-    assert ring["whole"], ring["flaws"]
+    assert not ring["flaws"]
     assert sum(node["share"] for node in ring["nodes"]) == pytest.approx(1.0)
     assert told(shown, "jobs")["nodes"] == 3
 
