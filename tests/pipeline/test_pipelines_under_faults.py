@@ -213,6 +213,7 @@ def test_later_stages_need_none_of_the_nodes_on_which_the_job_began(cluster, ser
 
 
 def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
+    await_known_nodes(cluster)  # a node that the master does not know hears of the end late
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
     gate.await_workers()
