@@ -119,9 +119,11 @@ class ForkServerLoop:
         options: LaunchOptions,
         *,
         has_packages: bool = False,
+        preloaded_bytes: int = 0,
     ) -> None:
         self._requests = requests
         self._has_packages = has_packages
+        self._preloaded_bytes = preloaded_bytes
         self._lifeline = lifeline
         self._options = options
         self._workers: set[_ForkedChild] = set()
@@ -224,7 +226,7 @@ class ForkServerLoop:
                 inherited.close()
             if self._has_packages:
                 reseed_generators()
-            run_worker(connection, lifeline, self._options)
+            run_worker(connection, lifeline, self._options, self._preloaded_bytes)
         except BaseException:  # noqa: BLE001  it must not continue as the fork server
             sys.excepthook(*sys.exc_info())
         finally:
@@ -272,9 +274,12 @@ def main() -> None:
         return  # the node has closed its end
     arguments, variables, packages = setup.split("\0")
     options = LaunchOptions.read(arguments.split("\n"))
+    preloaded_bytes = 0
     if packages:
         set_worker_share(processor_share(options.limits.slots))  # they read it on import
         set_variables(msgspec.json.decode(variables), whole=False)
-        preload_modules(packages.split())
+        preloaded_bytes = preload_modules(packages.split())
         _exit_unless_fork_safe()
-    ForkServerLoop(sock, lifeline, options, has_packages=bool(packages)).serve()
+    ForkServerLoop(
+        sock, lifeline, options, has_packages=bool(packages), preloaded_bytes=preloaded_bytes
+    ).serve()

@@ -28,14 +28,12 @@ FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 _generators: list[Any] = []
 """Random generators that packages have made without a seed."""
 
-_preloaded_bytes = 0
 
-
-def preload_modules(names: Sequence[str]) -> None:
-    """Import these modules, as far as possible, and let their threads end."""
+def preload_modules(names: Sequence[str]) -> int:
+    """Import these modules, as far as possible, and let their threads end. Returns how many bytes
+    of memory they take."""
     import random  # late: most fork servers import no packages
 
-    global _preloaded_bytes
     measure = choose_memory_probe()
     before_bytes = measure()
     seed: Any = random.Random.seed
@@ -54,21 +52,10 @@ def preload_modules(names: Sequence[str]) -> None:
                 continue
     finally:
         random.Random.seed = seed  # type: ignore[method-assign]
-    _preloaded_bytes = max(0, measure() - before_bytes)
     if not (pid := os.fork()):
         os._exit(0)
     os.waitpid(pid, 0)
-
-
-def preloaded_bytes() -> int:
-    """The memory of the packages with which this process began. It counts against no limit: all
-    forks share it, and the job at hand may need none of these packages."""
-    return _preloaded_bytes
-
-
-def measure_own_memory() -> int:
-    """Return how many bytes this process uses besides :func:`preloaded_bytes`."""
-    return choose_memory_probe()() - _preloaded_bytes
+    return max(0, measure() - before_bytes)
 
 
 def import_optional_parts() -> None:

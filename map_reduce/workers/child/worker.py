@@ -45,7 +45,7 @@ from map_reduce.execution.profiler import (
     TimeSampler,
 )
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
+from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
@@ -67,7 +67,6 @@ from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
 from map_reduce.workers.child.leftovers import Leftovers, file_identity
-from map_reduce.workers.child.preload import measure_own_memory, preloaded_bytes
 from map_reduce.workers.confinement import Limits, confine
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
@@ -142,12 +141,20 @@ class NodeConnection:
 
 
 class WorkerProcess:
-    """The two threads of a worker process: one runs attempts, and one talks to the node."""
+    """The two threads of a worker process: one runs attempts, and one talks to the node.
 
-    def __init__(self, connection: NodeConnection, node: str, limits: Limits) -> None:
+    Args:
+        preloaded_bytes: the memory of the packages with which it began. That counts against no
+            limit: all forks share it, and this job may need none of these packages.
+    """
+
+    def __init__(
+        self, connection: NodeConnection, node: str, limits: Limits, preloaded_bytes: int
+    ) -> None:
         self._connection = connection
         self._node = node
         self._limits = limits
+        self._preloaded_bytes = preloaded_bytes
         self._functions: LoadedFunctions | None = None
         self._inbox: SimpleQueue[list[Run]] = SimpleQueue()
         # Attempts that came and have not begun, each in its own list. A thread that pops it from
@@ -194,6 +201,10 @@ class WorkerProcess:
         while True:  # later attempts must not begin here; the node will end the process
             self._inbox.get()
 
+    def _measure_own_memory(self) -> int:
+        measure = choose_memory_probe()
+        return measure() - self._preloaded_bytes
+
     def _run(self, run: Run, leftovers: Leftovers) -> str:
         """Run an attempt. Returns why this process must not be used again, or ""."""
         cpu_s, began_s = time.process_time(), time.monotonic()
@@ -210,7 +221,7 @@ class WorkerProcess:
                 tracker.note = _trace_callback(trace)
             rules = msgspec.structs.replace(run.order.rules, memory_mb_max=mb_max)
             order = msgspec.structs.replace(run.order, rules=rules)
-            self._memory_limit = MemoryBound(mb_max, preloaded_bytes())
+            self._memory_limit = MemoryBound(mb_max, self._preloaded_bytes)
             bound = spill_threshold(mb_max, self._limits.slots)
             pickled = open_functions(run.local.functions) if self._functions is None else None
             with self._memory_limit:
@@ -227,7 +238,7 @@ class WorkerProcess:
                         self._stdout_bytes_at_load = self._output.stdout_bytes
                     if time.process_time() - cpu_s > LONG_IMPORT_S:
                         self._connection.send(Imported(*arrival.imported_packages(known)))
-                gauge = MemoryGauge(bound, measure_own_memory)
+                gauge = MemoryGauge(bound, self._measure_own_memory)
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 watch.begin(time.monotonic())
@@ -454,7 +465,9 @@ class LaunchOptions(NamedTuple):
         return cls(node, int(niceness), Limits(*map(int, limits)))
 
 
-def run_worker(connection: int, lifeline: int, options: LaunchOptions) -> NoReturn:
+def run_worker(
+    connection: int, lifeline: int, options: LaunchOptions, preloaded_bytes: int = 0
+) -> NoReturn:
     """Run as a worker process for the node at the other end of these two descriptors."""
     PROCESS.become_worker()
     del sys.argv[1:]
@@ -465,7 +478,7 @@ def run_worker(connection: int, lifeline: int, options: LaunchOptions) -> NoRetu
     sock.setblocking(True)  # gevent or a default timeout in the script makes it non-blocking
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
-    worker = WorkerProcess(NodeConnection(sock), options.node, options.limits)
+    worker = WorkerProcess(NodeConnection(sock), options.node, options.limits, preloaded_bytes)
     gc.freeze()  # imported modules stay for good, and are shared with other workers
     gc.enable()
     os.nice(options.niceness)  # only now: a job may be waiting until the process is ready
