@@ -13,6 +13,7 @@ import threading
 import psutil
 import pytest
 from msgspec.structs import replace
+from waiting import eventually
 
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.status import cluster_status
@@ -179,14 +180,14 @@ def test_an_error_names_the_node(ring, local_cluster):
 def test_nothing_is_kept_of_released_jobs():
     """On a ring of its own, since other tests leave jobs on the shared one."""
     with LocalCluster(3) as cluster, ServerInterface(str(cluster.nodes[1].address)) as server:
+
+        def nodes():
+            return cluster_status(str(cluster.nodes[0].address)).nodes
+
+        # A node that the master does not know hears of the job's end only at its next repair.
+        eventually(lambda: all(node.nodes_known == 3 for node in nodes()))
         server.startup(TEXT, words, total).result(WAIT_S)
-        pause = threading.Event()
-        for _ in range(500):
-            status = cluster_status(str(cluster.nodes[0].address))
-            if not any(node.blocks or node.jobs for node in status.nodes):
-                break
-            pause.wait(0.02)
-    assert [(node.blocks, node.jobs) for node in status.nodes] == [(0, ())] * 3
+        eventually(lambda: [(node.blocks, node.jobs) for node in nodes()] == [(0, ())] * 3)
 
 
 def test_status_shows_nodes_and_their_places(local_cluster):
