@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import re
 import shlex
-import shutil
-import subprocess
 import sys
-import textwrap
 from itertools import takewhile
 from pathlib import Path
 
 import pytest
+from manual_pages import COMMAND, PYTHON, ROOT, like_a_clone, run, run_command, run_python_blocks
 
 from map_reduce import errors
 from map_reduce.cli.parser import build_parser
@@ -22,7 +19,6 @@ from map_reduce.job import Options
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted(
     [
@@ -46,11 +42,6 @@ TESTED_ELSEWHERE = {"shell-one-liners", "test-your-program"}
 """By ``tests/cli/test_one_liners.py`` and ``tests/testing/test_testing_kit.py``."""
 
 LINK = re.compile(r"\]\((?![a-z]+:)([^)\s#]*)(#[^)\s]*)?\)")
-PYTHON = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
-SAVED_AS = re.compile(r"# ([\w/]+\.py)\n")
-INDENTED = re.compile(r"^    # \w+\.py\n(?:    .*\n)+", re.MULTILINE)
-PRINTED = "#> "
-COMMAND = re.compile(r"^    (map-reduce .*?)(?:\s+#.*)?$", re.MULTILINE)
 
 DIARY = re.compile(
     r"\b(?:previously|formerly|earlier version|since then|yesterday|that day|some hours"
@@ -154,17 +145,7 @@ def test_pages_say_what_is_and_not_what_was(page):
 
 @pytest.fixture
 def folder(tmp_path):
-    """Like a fresh clone: the examples find no files but those of ``examples``."""
-    shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    return tmp_path
-
-
-def run(command, folder, **options):
-    path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
-    environment = {**os.environ, "PYTHONPATH": path}
-    return subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=100, **options
-    )
+    return like_a_clone(tmp_path)
 
 
 @pytest.fixture
@@ -192,30 +173,16 @@ def bucket(folder):
     "page", [page for page in FOR_USERS if page.stem not in TESTED_ELSEWHERE], ids=name_of
 )
 def test_examples_of_the_pages_for_users_run(page, folder, request):
-    """Blocks that begin with a file's name are saved there; the others are one script."""
     text = page.read_text(encoding="utf-8")
     if page.parent.name == "reference" and "s3://" in "".join(PYTHON.findall(text)):
         request.getfixturevalue("bucket")
-    script = ""
-    files = [textwrap.dedent(block) for block in INDENTED.findall(text)]
-    for block in [*PYTHON.findall(text), *files]:
-        if saved := SAVED_AS.match(block):
-            (folder / saved[1]).write_text(block)
-        elif not block.startswith(">>>"):
-            script += block + "\n"
-    (folder / "page.py").write_text(script)
-    done = run([sys.executable, "page.py"], folder)
-    assert done.returncode == 0, done.stderr
-    expected = [line[len(PRINTED) :] for line in script.splitlines() if line.startswith(PRINTED)]
-    printed = done.stdout.splitlines()
+    printed, expected = run_python_blocks(text, folder)
     if page.name == "README.md":  # test_readme.py checks what its last example prints
         del printed[-2:]
     assert printed == expected
     for command in COMMAND.findall(text):
         if command.startswith("map-reduce run"):
-            python = command.replace("map-reduce", f"'{sys.executable}' -m map_reduce", 1)
-            done = run(python, folder, shell=True)
-            assert done.returncode == 0, f"{command}: {done.stderr}"
+            run_command(command, folder)
 
 
 @each_page()

@@ -1,0 +1,104 @@
+"""The commands of the README and the guides that need a cluster, or the traces of a script."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from urllib.request import HTTPCookieProcessor, build_opener
+
+import pytest
+from manual_pages import (
+    COMMAND,
+    ROOT,
+    environment,
+    for_the_shell,
+    like_a_clone,
+    run_command,
+    run_python_blocks,
+)
+
+pytestmark = pytest.mark.long
+
+README = "README.md"
+CLUSTER = "docs/guides/move-to-a-cluster.md"
+DEBUGGING = "docs/guides/bad-records-and-debugging.md"
+CACHE = "docs/guides/resume-and-reuse.md"
+
+TESTED_ELSEWHERE = {"run", "up", "down"}
+"""``run`` by ``test_docs.py``; the others need hosts, which ``tests/ssh_setup`` has."""
+
+
+def read(page):
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
+def commands_of(page):
+    return [line for line in COMMAND.findall(read(page)) if line.split()[1] not in TESTED_ELSEWHERE]
+
+
+def find_job(listing, mark):
+    """The id in the last line of ``map-reduce jobs`` that has this text."""
+    lines = [line for line in listing.splitlines() if mark in line]
+    return re.search(r"\b[0-9a-f]{8,}\b", lines[-1])[0]
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path / name))
+    return like_a_clone(tmp_path)
+
+
+@pytest.fixture
+def cluster(folder):
+    """The README's cluster. Gives the commands between its start and its stop."""
+    start, *others, stop = commands_of(README)
+    run_command(start, folder)
+    try:
+        yield others
+    finally:
+        assert run_command(stop, folder) == "stopped 3 nodes\n"
+
+
+def test_no_other_page_has_such_commands():
+    guides = [str(path.relative_to(ROOT)) for path in (ROOT / "docs/guides").glob("*.md")]
+    assert {*filter(commands_of, guides)} == {CLUSTER, DEBUGGING, CACHE}
+
+
+def test_the_cluster_of_the_readme_shows_itself(cluster, folder):
+    status, dashboard = cluster
+    assert "3 nodes" in run_command(status, folder)
+    command = f"exec {for_the_shell(dashboard)}"
+    with subprocess.Popen(
+        command, shell=True, env=environment(), stdout=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            link = next(line.strip() for line in process.stdout if "http://" in line)
+            with build_opener(HTTPCookieProcessor).open(link, timeout=60) as page:
+                assert page.headers.get_content_type() == "text/html"
+        finally:
+            process.terminate()
+
+
+def test_the_guide_to_clusters_runs_on_one(cluster, folder):
+    printed, shown = run_python_blocks(read(CLUSTER), folder)
+    assert printed == [*shown[:-1], f"[stage 1, map 0] {shown[-1]}"]
+    jobs, fetch = commands_of(CLUSTER)
+    job = find_job(run_command(jobs, folder), "visitors")
+    assert "192.0.2.4" in run_command(fetch.replace("JOB", job), folder)
+
+
+def test_a_failed_run_is_replayed_after_its_script_has_ended(folder):
+    run_python_blocks(read(DEBUGGING), folder)
+    jobs, replay = commands_of(DEBUGGING)
+    job = find_job(run_command(jobs, folder), "failed")
+    assert "(Pdb) 42" in run_command(replay.replace("JOB", job), folder, "p 6 * 7\nq\n")
+
+
+def test_the_cache_is_listed_and_cleared(folder):
+    listing, clear = commands_of(CACHE)
+    empty = run_command(listing, folder)
+    run_python_blocks(read(CACHE), folder)
+    assert run_command(listing, folder) != empty
+    run_command(clear, folder)
+    assert run_command(listing, folder) == empty
