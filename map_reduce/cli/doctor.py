@@ -89,7 +89,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
         yield CheckResult(
-            f"jobs run without the compiled part; for up to three times the speed, {advice}",
+            f"jobs run without the compiled part; to make them much faster, {advice}",
             is_note=True,
         )
     try:

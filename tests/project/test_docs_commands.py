@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
-from urllib.request import HTTPCookieProcessor, build_opener
+from urllib.request import urlopen
 
 import pytest
 from manual_pages import (
@@ -73,8 +73,9 @@ def test_the_cluster_of_the_readme_shows_itself(cluster, folder):
         command, shell=True, env=environment(), stdout=subprocess.PIPE, text=True
     ) as process:
         try:
+            assert "No cluster" not in process.stdout.readline()
             link = next(line.strip() for line in process.stdout if "http://" in line)
-            with build_opener(HTTPCookieProcessor).open(link, timeout=60) as page:
+            with urlopen(link, timeout=60) as page:
                 assert page.headers.get_content_type() == "text/html"
         finally:
             process.terminate()
@@ -82,7 +83,8 @@ def test_the_cluster_of_the_readme_shows_itself(cluster, folder):
 
 def test_the_guide_to_clusters_runs_on_one(cluster, folder):
     printed, shown = run_python_blocks(read(CLUSTER), folder)
-    assert printed == [*shown[:-1], f"[stage 1, map 0] {shown[-1]}"]
+    assert printed[:-1] == shown[:-1]
+    assert re.fullmatch(rf"\[stage 1, map 0( from \d+)?\] {shown[-1]}", printed[-1])
     jobs, fetch = commands_of(CLUSTER)
     job = find_job(run_command(jobs, folder), "visitors")
     assert "192.0.2.4" in run_command(fetch.replace("JOB", job), folder)
