@@ -187,7 +187,7 @@ def test_nothing_is_kept_of_released_jobs():
         # A node that the master does not know hears of the job's end only at its next repair.
         eventually(lambda: all(node.nodes_known == 3 for node in nodes()))
         server.startup(TEXT, words, total).result(WAIT_S)
-        before_repair_s = ClusterConfig().repair_interval_s / 2
+        before_repair_s = NodeConfig().repair_interval_s / 2
         eventually(lambda: not any(node.blocks or node.jobs for node in nodes()), before_repair_s)
         assert len(nodes()) == 3
 
