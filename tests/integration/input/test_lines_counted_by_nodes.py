@@ -146,9 +146,12 @@ def count_read_bytes():
     ids=["csv", "json"],
 )
 def test_the_script_reads_only_samples(shared_server, tmp_path, kind, head, line):
-    path = tmp_path / "a"
-    for rows in (1, 60_000):  # the first run imports the modules
+    """Linux also counts imports, other threads, and all that an ended child process has read. These
+    only add bytes, so the least of several runs is the closest."""
+    path, read_bytes = tmp_path / "a", []
+    for rows in range(60_000, 60_004):
         path.write_text(head + line % ("x" * 800) * rows)
         before = count_read_bytes()
         assert shared_server.read(kind(path)).count_by("city").collect() == [("Rome", rows)]
-    assert count_read_bytes() - before < 2_000_000  # of 48 MB, and no more of larger files
+        read_bytes.append(count_read_bytes() - before)
+    assert min(read_bytes) < 2_000_000  # of 48 MB, and no more of larger files
