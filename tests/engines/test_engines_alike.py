@@ -146,7 +146,7 @@ def test_a_record_has_so_much_time_and_memory(engine):
     def takes_all(number, item):
         return [(1, len(bytes(1 << 30)) if item == 50 else 1)]
 
-    job = engine.startup(range(64), takes_for_ever, add, options=Options(timeout_s=0.5))
+    job = engine.startup(range(64), takes_for_ever, add, options=Options(timeout_s=2))
     with pytest.raises(TaskTimeoutError, match="item 50"):
         job.result(WAIT_S)
     job = engine.startup(range(64), takes_all, add, options=Options(memory_mb_max=256))

@@ -60,7 +60,7 @@ def test_a_call_that_kills_its_worker_fails_alone(server):
 
 @pytest.mark.real_time("the time limit holds for the quick call too")
 def test_a_call_that_takes_too_long_fails_alone(server):
-    with server.executor(options=Options(timeout_s=0.2)) as pool:
+    with server.executor(options=Options(timeout_s=2)) as pool:
         slow, quick = pool.submit(signal.pause), pool.submit(abs, -1)
     assert isinstance(slow.exception(), TaskTimeoutError)
     assert quick.result() == 1

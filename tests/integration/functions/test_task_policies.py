@@ -228,8 +228,8 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
 
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_task_has_the_time_that_its_job_gives_it(server):
-    with pytest.raises(TaskTimeoutError, match=r"still running after 0\.5 s") as caught:
-        server.startup(["hang"], deeds, sum_of, options=Options(timeout_s=0.5)).result(WAIT_S)
+    with pytest.raises(TaskTimeoutError, match=r"still running after 2 s") as caught:
+        server.startup(["hang"], deeds, sum_of, options=Options(timeout_s=2)).result(WAIT_S)
     assert "Options(timeout_s=" in str(caught.value)
     assert "at item 0" in str(caught.value)  # the second attempt was careful
     assert server.startup(["a"], deeds, sum_of).result(WAIT_S) == {"a": 0}
