@@ -4,7 +4,7 @@
 this file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob``
 that mrjob itself does not have.
 
-0.1.0 is commit 0e30224, 0.2.0 is c681d26c, and 0.3.0 is f7770f3d.
+0.1.0 is commit 0e30224, 0.2.0 is c681d26c, 0.3.0 is f7770f3d, and 0.4.0 is de3f29e1.
 """
 
 import argparse
