@@ -39,7 +39,8 @@ class Retry(msgspec.Struct, frozen=True):
         attempts: the most calls for one record, the first one included.
         on: the exceptions that are worth another call: a class, a tuple of classes, or a function
             that takes the exception and returns True or False. By default all are, except those
-            with ``x-should-retry: false``, or a status 4xx other than 408, 409, 425 and 429.
+            that name no wait and have ``x-should-retry: false``, or a status 4xx other than 408,
+            409, 425 and 429.
         backoff_s: the wait before the second call. Each further one is twice as long, and all vary
             by a quarter. An exception with ``Retry-After`` gets at least the wait that it names.
         backoff_s_max: the longest wait, even if an exception names a longer one.

@@ -11,7 +11,9 @@ _PASSING_STATUSES = (408, 409, 425, 429)
 
 
 def is_lasting(error: BaseException) -> bool:
-    """Whether a server has said that the same request would fail again."""
+    """Whether a server has said that the same request would fail again, even after a wait."""
+    if _names_wait(error):
+        return False
     advice = str(_read_header(error, "X-Should-Retry")).lower()
     if advice in ("true", "false"):
         return advice == "false"
@@ -37,6 +39,12 @@ def read_retry_after_s(error: BaseException) -> float:
     exact_s = _to_seconds(_read_header(error, "Retry-After-Ms")) / 1000
     header_s = exact_s or _to_seconds(_read_header(error, "Retry-After"))
     return max(header_s, _to_seconds(getattr(error, "retry_after", None)))
+
+
+def _names_wait(error: BaseException) -> bool:
+    """A header also counts if its wait is 0, or its date has passed."""
+    headers = (_read_header(error, name) for name in ("Retry-After", "Retry-After-Ms"))
+    return any(headers) or read_retry_after_s(error) > 0
 
 
 def _read_header(error: BaseException, name: str) -> object:

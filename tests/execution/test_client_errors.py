@@ -93,6 +93,9 @@ def test_the_default_follows_statuses_and_headers(service, ask):
     assert repeated == [408, 409, 425, 429, 500, 529]
     assert not retry.covers(fail(503, {"x-should-retry": "false"}))
     assert retry.covers(fail(400, {"X-Should-Retry": "true"}))
+    for wait in "1", "0", "Mon, 01 Jan 2001 00:00:00 GMT":
+        assert retry.covers(fail(403, {"Retry-After": wait}))
+    assert retry.covers(fail(400, {"retry-after-ms": "20", "x-should-retry": "false"}))
     assert Retry(on=Exception).covers(fail(400, {"x-should-retry": "false"}))
     for headers, wait_s in [
         ({"retry-after-ms": "2500"}, 2.5),
@@ -100,6 +103,13 @@ def test_the_default_follows_statuses_and_headers(service, ask):
         ({"retry-after-ms": "soon", "retry-after": "3"}, 3),
     ]:
         assert choose_wait_s(retry, 1, fail(429, headers)) == wait_s
+
+
+@pytest.mark.parametrize(("retry_after", "is_covered"), [(2, True), (None, False)])
+def test_the_default_covers_any_status_if_an_attribute_names_a_wait(retry_after, is_covered):
+    error = OSError()
+    error.status, error.retry_after = 403, retry_after
+    assert Retry().covers(error) == is_covered
 
 
 def test_the_default_covers_errors_without_a_status():
