@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from itertools import islice
 from numbers import Number
 from typing import Any
 
+from map_reduce.errors import shown
 from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.writers.aligned import TableColumn, cell_text, join_aligned, readable_text
 from map_reduce.writers.columns import (
@@ -117,7 +119,8 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
 
     The last item can add a column, or widen one. So the rows wait in a temporary file.
     """
-    to_text = {"table": readable_text, "csv": _protected_text}.get(style, cell_text)
+    formulas = _Formulas()
+    to_text = {"table": readable_text, "csv": formulas.protect}.get(style, cell_text)
     cells = map(layout.to_row, _in_one_spelling(items))
     rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
     columns: dict[str, TableColumn] = {}
@@ -130,6 +133,8 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
                     column.fit([row.get(name, "") for row in batch])
         columns = columns or {name: TableColumn(name) for name in layout.header()}
         header, join = _begin_table(columns, style)
+        if style == "csv":
+            formulas.report(columns)
         if columns:
             yield header
         end = waiting.tell()
@@ -169,5 +174,30 @@ def _begin_table(
     return join(columns if style == "tsv" else map(readable_text, columns)), join
 
 
-def _protected_text(cell: Any) -> str:
-    return str(cell) if isinstance(cell, Number) else protect_formula(cell_text(cell))
+class _Formulas:
+    """Protects the cells that a spreadsheet would run as formulas, and tells the user of them."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first = ""
+
+    def protect(self, cell: Any) -> str:
+        if isinstance(cell, Number):
+            return str(cell)
+        text = cell_text(cell)
+        if (protected := protect_formula(text)) != text:
+            self._count += 1
+            self._first = self._first or text
+        return protected
+
+    def report(self, names: Iterable[str]) -> None:
+        """Say on standard error how many cells were changed, with those of this header."""
+        for name in names:
+            self.protect(name)
+        if self._count:
+            print(
+                f"map-reduce: --csv has changed {self._count:,} of the cells: text that a "
+                f"spreadsheet would run as a formula, such as {shown(self._first)}, has a leading "
+                "apostrophe. For the unchanged text, add --format csv-raw",
+                file=sys.stderr,
+            )

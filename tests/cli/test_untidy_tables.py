@@ -84,10 +84,19 @@ def test_a_job_that_sorts_numerals_as_text_gives_a_warning(shell):
     assert "use --key" in shell.messages
 
 
+def test_csv_says_how_many_cells_it_has_changed(shell):
+    assert shell("formulas.csv --csv") == '"\'=k","n"\n\'=1+1,-4\n"a;=2",\'-inf\n'
+    assert "has changed 3 of the cells" in shell.messages
+    assert "such as '=1+1'" in shell.messages
+    shell("months.csv --csv")
+    assert "csv-raw" not in shell.messages
+
+
 @pytest.mark.parametrize(("format", "cell"), [("csv", "\n'=1+1,"), ("csv-raw", "\n=1+1,")])
 def test_printed_csv_is_saved_csv(shell, format, cell):
     query = f"formulas.csv --key =k --value n --reduce min --sort --format {format}"
     shell(f"{query} --output saved")
     printed = shell(f"{query} --csv")
     assert cell in printed
+    assert ("csv-raw" in shell.messages) == (format == "csv")
     assert printed == "".join(path.read_text() for path in Path("saved").glob("part-*"))
