@@ -74,7 +74,7 @@ def test_only_a_saved_single_file_is_overwritten(s3, server):
         assert server.read([text]).save(address, **how) == [address]
     assert s3.files.cat("books/single/*") == {"books/single/a.txt": b"second\n"}
     s3.put("single/a.txt", b"mine")
-    with pytest.raises(OutputError, match="save has not written it"):
+    with pytest.raises(OutputError, match="lacks the mark of save"):
         server.read(["third"]).save(address, **how)
 
 

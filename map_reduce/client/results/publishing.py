@@ -37,6 +37,12 @@ PART = re.compile(
 )
 """The names of the files of a save, below its folder. Other programs use such names too."""
 
+UNMARKED = (
+    "it lacks the mark of save: a version before 0.4.0 or another program has written it, or it "
+    "was changed or copied since then"
+)
+"""Why a file is not replaced."""
+
 
 class Destination(Protocol):
     """A place for files; ``str`` gives its name for people. The end of its ``with`` block deletes
@@ -106,9 +112,9 @@ def find_earlier(destination: Destination, names: Iterable[str], mode: str) -> l
 
 def unmarked_error(destination: Destination, name: str) -> OutputError:
     return OutputError(
-        f"{destination} has {name}, which is not replaced, because save has not written it, or it "
-        "was changed or copied since then. Nothing was deleted. Delete the folder if you do not "
-        "need its files, or name another folder"
+        f"{destination} has {name}, which is not replaced, because {UNMARKED}. Nothing was "
+        "deleted. If you do not need its files, delete the folder once: what save writes there "
+        "afterwards can be overwritten. Or name another folder"
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from map_reduce.client.results import marks
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
-from map_reduce.client.results.publishing import Destination
+from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import OutputError
 
 
@@ -112,6 +112,5 @@ def _check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -
         raise OutputError(f"{place} exists already; {advice}, or choose another name")
     if not is_ours:
         raise OutputError(
-            f"{place} is not overwritten, because save has not written it, or it was changed or "
-            "copied since then; delete it, or choose another name"
+            f"{place} is not overwritten, because {UNMARKED}; delete it, or choose another name"
         )
