@@ -95,6 +95,8 @@ class Inline:
         tree: the syntax of the expression, or of the lambda's body.
         parameters: the names of its arguments; none for an expression of a record.
         names: the names that it uses but does not define.
+        corrected_in: the last release that has corrected what this text computes, or "". It is in
+            the pickle, so the cache does not give the outputs of earlier releases.
     """
 
     def __init__(self, text: str, flag: str, parameters: tuple[str, ...], notation: Notation):
@@ -103,6 +105,7 @@ class Inline:
         whole = self.tree = self._converted = _parse(text, flag)
         self.names = _free_names(whole)
         self.parameters = given = parameters
+        self.corrected_in = ""
         if isinstance(whole, ast.Lambda):
             self.tree, given = whole.body, ()
             self.parameters = tuple(argument.arg for argument in whole.args.args)
@@ -111,7 +114,10 @@ class Inline:
             source = f"lambda {', '.join(parameters)}: ({ast.unparse(_with_checks(whole, flag))})"
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
-            self._converted = _FieldsAsNumbers().visit(_parse(text, flag))
+            numbers = _FieldsAsNumbers()
+            self._converted = numbers.visit(_parse(text, flag))
+            if numbers.converts_indirect_fields:
+                self.corrected_in = "0.4.0"
             body = ast.unparse(_NamesInAnySpelling().visit(_with_checks(self._converted, flag)))
             containers = {"f", "row"}.difference(_names_used_as_cells(whole))
             values = ", ".join(RECORD_NAMES[name] for name in given)
@@ -141,6 +147,8 @@ class Inline:
             ) from None
 
     def __reduce__(self) -> Any:
+        if self.corrected_in:
+            return Inline, self._arguments, {"corrected_in": self.corrected_in}
         return Inline, self._arguments
 
     def __repr__(self) -> str:
@@ -283,6 +291,9 @@ class _FieldsAsNumbers(ast.NodeTransformer):
     Python would find ``f[9] == 500`` false for every line, and repeat the text for ``f[9] * 2``.
     """
 
+    converts_indirect_fields = False
+    """Whether it has converted more than a subscript, such as ``row.get("n")`` or ``f[1] or 0``."""
+
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         self.generic_visit(node)
         operands = [node.left, *node.comparators]
@@ -290,20 +301,26 @@ class _FieldsAsNumbers(ast.NodeTransformer):
             is_ordered = any(isinstance(op, ast.Lt | ast.LtE | ast.Gt | ast.GtE) for op in node.ops)
             convert = "num" if is_ordered else "_num_or_text"
             if not (isinstance(node.ops[0], ast.In | ast.NotIn) and _is_number(node.left)):
-                node.left, *node.comparators = (_converted(part, convert) for part in operands)
+                node.left, *node.comparators = (self._convert(part, convert) for part in operands)
         return node
 
     def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
         self.generic_visit(node)
         if _is_number(node):
-            node.left, node.right = _converted(node.left, "num"), _converted(node.right, "num")
+            node.left, node.right = self._convert(node.left), self._convert(node.right)
         return node
 
     def visit_UnaryOp(self, node: ast.UnaryOp) -> ast.AST:
         self.generic_visit(node)
         if isinstance(node.op, ast.USub | ast.UAdd):
-            node.operand = _converted(node.operand, "num")
+            node.operand = self._convert(node.operand)
         return node
+
+    def _convert(self, node: ast.expr, function: str = "num") -> ast.expr:
+        if not _is_field(node):
+            return node
+        self.converts_indirect_fields |= not isinstance(node, ast.Subscript)
+        return ast.Call(ast.Name(function, ast.Load()), [node], [])
 
 
 class _WithTextChecks(ast.NodeTransformer):
@@ -481,10 +498,6 @@ def _names_used_as_cells(tree: ast.expr) -> Iterator[str]:
             if any(isinstance(part, ast.Constant) or _is_field(part) for part in parts):
                 cells += sides[:-1] if isinstance(node.ops[-1], ast.In | ast.NotIn) else sides
     return (cell.id for cell in _list_values(cells) if isinstance(cell, ast.Name))
-
-
-def _converted(node: ast.expr, function: str) -> ast.expr:
-    return ast.Call(ast.Name(function, ast.Load()), [node], []) if _is_field(node) else node
 
 
 def _subscript_of(node: ast.AST, name: str) -> Any:

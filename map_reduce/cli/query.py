@@ -176,6 +176,10 @@ class Query:
         Args:
             limits: ``concurrency``, ``rate`` and ``retry``, for ``--map``, or else for ``--where``.
         """
+        if any(limit is not None for limit in limits.values()):
+            for paid in [self._map] if self._map else self._filters:
+                if isinstance(paid, Inline):
+                    paid.corrected_in = ""  # paid answers outlast a correction
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
         items = self._select(records) if self._map is None else self._apply_map(records, limits)

@@ -11,9 +11,9 @@ import json
 from pathlib import Path
 
 import pytest
-from releases import THIRD, Versions
+from releases import FOURTH, THIRD, Versions
 
-RELEASES = [THIRD]
+RELEASES = [THIRD, FOURTH]
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -49,7 +49,7 @@ def parse(line):
 }
 
 CACHED_RUNS = '''
-import contextlib, enum, functools, io, json, os, shlex, warnings
+import contextlib, enum, functools, io, json, os, random, shlex, sys, warnings
 import helper
 import msgspec
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Retry, ServerInterface
@@ -184,6 +184,21 @@ def one_liners():
     yield "rows", shell("""sales.csv --where 'row["amount"] > 6' --csv --cache-version 1""")
     yield "lambda", shell("visits.log --map 'lambda n, line: [(n, 1)]' --reduce sum --cache")
 
+def steps_of_the_fourth_release():
+    lines = server.read("visits.log", options=CACHE)
+    yield "version of a step, calls", lines.map(ask, version="2").collect()
+    yield "equal items, calls", lines.map(str.upper).map(ask, dedupe=True).collect()
+    batches = lines.map_batches(lambda texts: [*map(ask, texts)], version="1", per_item=True)
+    yield "batches, calls", batches.collect()
+    yield "loop, calls", [*server.map(ask, ["a", "b"], options=CACHE, retry=2)]
+    yield "loop", [*server.map(ask, ["c", "d"], options=CACHE)]
+    typed = server.read(Csv("sales.csv", types={"amount": int}), options=CACHE).map(called)
+    doubled = typed.assign(twice=lambda sale: 2 * sale["amount"]).select("city", "twice")
+    totals = doubled.aggregate("city", total=("twice", reducers.sum))
+    yield "aggregate", totals.sort("city").collect()
+    seeded = server.read(range(3), options=Options(cache=True, seed=1))
+    yield "seed", seeded.map(lambda number: called(random.random())).collect()
+
 def report(kind, cases):
     """Print the result of each case, and the calls and the entries that it has made."""
     entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
@@ -205,6 +220,8 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     helper.change_settings()
     report("pipeline", pipelines(CACHE))
     report("pipeline with a version", pipelines(PAID))
+    if sys.argv[1] != "f7770f3d":
+        report("newer", steps_of_the_fourth_release())
 report("shell", one_liners())
 '''
 
@@ -354,6 +371,39 @@ for job in sys.argv[1:]:
     main(["show", job])
 """
 
+CORRECTED_RUNS = """
+import shlex, sys
+from map_reduce.cli import main
+
+for flags in (
+    '''--where 'row.get("amount") == 5' --key city --cache''',
+    '''--map '(row["amount"] or 0) * 2' --cache-version 1''',
+    '''--map 'row.get("amount") * 2' --retry 2 --cache''',
+):
+    assert main(["run", "sales.csv", *shlex.split(flags)]) == 0
+    print("=====", flush=True)
+"""
+
+SAVE_FOLDERS = """
+import sys
+from map_reduce import Csv, Parquet, ServerInterface, errors
+
+day, *modes = sys.argv[1:]
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    rows = server.read([{"day": int(day), "city": "Rome"}])
+    if not modes:
+        rows.save("table", "csv", header=True)
+    for mode in modes:
+        try:
+            rows.save("table", "csv", header=True, mode=mode)
+        except errors.OutputError as error:
+            sys.exit(print(error))
+        rows.save("parts", "parquet", partition_by="city", mode=mode)
+        rows.save("one.jsonl", single_file=True, mode=mode.replace("append", "overwrite"))
+        kinds = Csv("table"), Parquet("parts")
+        print(*(server.read(kind).map(lambda row: int(row["day"])).collect() for kind in kinds))
+"""
+
 
 @pytest.fixture(scope="module")
 def checkouts(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -372,7 +422,7 @@ def versions(tmp_path: Path, checkouts: Path) -> Versions:
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) -> None:
     then, now = (
-        [*map(json.loads, versions.script(commit, CACHED_RUNS).splitlines())]
+        [*map(json.loads, versions.script(commit, CACHED_RUNS, release).splitlines())]
         for commit in (release, None)
     )
     assert [name for name, _, _, entries in then if not entries] == []
@@ -381,6 +431,32 @@ def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) ->
     assert [name for name, _, calls, _ in now if calls] == []
     # Ready-made functions show their work by new entries. Stages of calls add some in each run.
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
+
+
+def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versions) -> None:
+    then, now = (
+        [output.split() for output in versions.script(commit, CORRECTED_RUNS).split("=====")]
+        for commit in (THIRD, None)
+    )
+    paid = ["1010", "77", "55"]
+    assert then == [[], paid, paid, []]
+    assert now == [["Rome"], ["20", "14", "10"], paid, []]
+
+
+def test_saved_folders_are_appended_to_and_overwritten(versions: Versions) -> None:
+    assert versions.script(FOURTH, SAVE_FOLDERS, "1", "error") == "[1] [1]"
+    assert versions.script(None, SAVE_FOLDERS, "2", "append", "overwrite").splitlines() == [
+        "[1, 2] [1, 2]",
+        "[2] [2]",
+    ]
+
+
+def test_a_folder_without_marks_is_refused_with_the_true_reason(versions: Versions) -> None:
+    versions.script(THIRD, SAVE_FOLDERS, "1")
+    refusal = versions.script(None, SAVE_FOLDERS, "2", "overwrite")
+    assert "a version before 0.4.0" in refusal
+    assert "delete the folder once" in refusal
+    assert (versions.home / "table/part-00000.csv").read_text().split() == ["day,city", "1,Rome"]
 
 
 def test_paid_results_of_a_partial_are_found_after_a_step_was_added(versions: Versions) -> None:
