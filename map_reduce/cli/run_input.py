@@ -39,8 +39,8 @@ def with_decimal_mark(
 
     with no_warnings():  # the job lists the files again
         described = describe_input(files, skip_unreadable=options.on_bad_record != "fail")
-        assert isinstance(described, FileInput)
-        mark = recognise_mark(session, described, columns)
+    assert isinstance(described, FileInput)
+    mark = recognise_mark(session, described, columns)
     return load_query(options, mark) if mark else query
 
 

@@ -82,6 +82,7 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
         warnings.simplefilter("ignore")
         warnings.filterwarnings("error", "rows of CSV may be lost")  # quotes can join lines
+        warnings.filterwarnings("error", "numbers are read with")  # 1.200,50 proves a mark
         path = Path(folder, f"a.{form.ending}")
         path.write_bytes("".join(f"{line}\n" for line in lines).encode(errors="surrogateescape"))
         try:

@@ -64,7 +64,7 @@ def test_layouts(path, rows):
     "rows",
     [
         [ROME[:2], OSLO, ["Bern", "soon", "a", "b", "c"]],
-        [ROME[:2], OSLO, [], ["Bern", "soon", "a", "b", "c"]],
+        [ROME[:2], OSLO, [], [*NAMES, "b", "c"]],
         [["Bern", 3, "a", "b", "c"]],
     ],
 )

@@ -54,20 +54,43 @@ def test_names_that_fit_are_the_names(save, text):
     "above",
     [
         "item,shop\nnut,north\nbolt,south\n",
-        "item,shop\nnut,north\n\n",
-        "item,kg\nnut,1\nbolt,2\n\n",
+        "nail,east\nnut,1\nbolt,2\n\n",
         "item, shop\nnut,north\nbolt,south\n",
         "item,shop\n",
         "item, shop\n" + "nut, north\n" * 5,
+    ],
+)
+def test_a_table_that_gains_a_column_is_no_title(save, above):
+    with pytest.raises(InputUnreadableError, match="skip_lines="):
+        rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "item,shop\nnut,north\n\n",
+        "item,kg\nnut,1\nbolt,2\n\n",
         "tag,n\n#nut,1\n#bolt,2\n#pin,3\n\n",
         "event,level\nerror: no nut,high\nerror: no bolt,low\n\n",
         "item\nnut\nbolt\n",
         "item name\nlong nut\nshort nut\nold bolt\n",
     ],
 )
-def test_a_table_that_gains_a_column_is_no_title(save, above):
+def test_a_title_that_looks_like_a_table_is_not_left_out_in_silence(save, above):
+    lines = above.count("\n")
+    with pytest.warns(MapReduceWarning, match=rf"left out.*skip_lines={lines}.*skip_lines=0"):
+        found = rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
+    assert found == [{"nail": "pin", "east": "west", "soon": "5"}] * 30
+
+
+def test_a_table_is_no_title_of_the_summary_below_it(save):
+    with pytest.raises(InputUnreadableError, match="line 8 "):
+        rows(save("item,kg\n" + "nut,1\n" * 5 + "\ncount,sum,mean\n5,5,1\n"))
+
+
+def test_settings_below_a_heading_are_not_taken_for_the_names(save):
     with pytest.raises(InputUnreadableError, match="skip_lines="):
-        rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
+        rows(save("Stock\nDraft\nShop,north\nRows,30\n\nitem,kg\n" + "nut,1\n" * 30))
 
 
 def test_a_damaged_row_does_not_let_another_separator_find_a_title(save):
@@ -141,12 +164,26 @@ def table(separator, *cells, other="1"):
         ([table(";", *["1.250"] * 20) + "nut;1;0,25\n" * 2], EITHER),
         ([table(";", *["1.250"] * 20, other="01,02")], EITHER),
         ([table(";", *["1,250"] * 20, other="24.12")], EITHER),
+        ([table(",", *["1.250"] * 40, "1.200,50")], UNKNOWN),
+        ([table(",", *["1,250"] * 40, "1,250,000", "7,5")], EITHER),
+        ([table(",", *["1,250"] * 40, "1,250,000"), table(",", *["1,250"] * 40)], EITHER),
     ],
-    ids=range(23),
+    ids=range(26),
 )
 def test_the_mark_needs_the_evidence_of_the_column(save, texts, mark):
     files = Csv(*(save(text, f"{number}.csv") for number, text in enumerate(texts)))
     assert recognise_map(files, WEIGHTS).decimal == mark
+
+
+def test_a_proof_decides_about_named_types_but_not_about_inferred_ones(save):
+    path = save(table(",", *["1,200"] * 40, "1,250,000"))
+    with pytest.warns(MapReduceWarning, match=r"1,200 is 1200.*'1,250,000'.*decimal='\.'"):
+        found = sequential(
+            Csv(path, types={"kg": int}), lambda _, row: [(0, row["kg"])], reducers.sum
+        )
+    assert found == {0: 1_298_000}
+    inferred = sequential(Csv(path, types="infer"), lambda _, row: [(0, row["kg"])], reducers.first)
+    assert inferred == {0: "1,200"}
 
 
 def test_one_cell_against_one_cell_causes_a_warning(save):

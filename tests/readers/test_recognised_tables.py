@@ -7,6 +7,8 @@ import gzip
 import io
 import os
 import random
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -274,3 +276,13 @@ def test_nulls_and_spellings_in_json_and_parquet(server, save, tmp_path):
         job = server.startup(files, AMOUNTS, reducers.sum)
         assert (job.result(), [*job.counters.values()]) == ({"Rome": 2}, [1])
     assert server.read(chosen).take(1) == [{"city": "Rome", "amount": 2}]
+
+
+@pytest.mark.long
+def test_the_shell_warns_once_of_a_mark_that_one_cell_proves(save):
+    path = save("city,amount\n" + 'Rome,"1,200"\n' * 40 + 'Rome,"1,250,000"\n')
+    flags = ["--key", "city", "--value", "amount", "--reduce", "sum"]
+    command = [sys.executable, "-m", "map_reduce", "run", path, *flags]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
+    assert done.stdout == "Rome\t1298000\n"
+    assert done.stderr.count("1,200 is 1200") == 1

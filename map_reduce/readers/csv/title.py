@@ -3,7 +3,8 @@
 The first row names the columns, unless all of this holds:
 
 - A later row can name them: it has words that do not occur again in their columns.
-- The rows above it do not form a table of their own. So data is not taken for a title.
+- The rows above it are not the beginning of a table that gains columns. If they look like a table,
+  they must be a heading, or a block of settings or totals that is set off, and the user is warned.
 - Each of these rows is too short to name the columns. Or it is a remark that is set off from a
   table with names above figures.
 """
@@ -86,22 +87,38 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     """Return how many of these lines stand above the names. ``separator`` is "" if unknown."""
     tables = [_parse(sample, sign, quoted) for sign in ([separator] if separator else SEPARATORS)]
     # If a separator divides the lines alike, it is the one, and no other can make a title.
-    if regular := [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]:
-        return min(map(_find_names, regular), key=lambda title: title.lines)
-    titles = [title for title in map(_find_names, tables) if title.lines]
-    return min(titles, key=lambda title: title.lines, default=Title())
+    regular = [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]
+    titles = [title for title in map(_find_names, regular or tables) if regular or title.lines]
+    title = min(titles, key=lambda title: title.lines, default=Title())
+    if title.lines:
+        return title
+    found = [one for one in map(_find_names_below_preamble, regular or tables) if any(one)]
+    if restored := [one for one in found if one.lines]:
+        return min(restored)
+    return title if any(title) else min(found, default=title)
 
 
-def may_be_data(above: Sequence[list[str]], names: list[str], is_apart: bool) -> bool:
-    """Whether the supposed title and names of a sheet can be the beginning of one table.
+def judge_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
+    """Return the row of a sheet's names: the one at ``index``, or the first if it can be that.
 
-    The lists have the filled cells of a row each. ``is_apart`` says that an empty row precedes the
-    names.
+    ``sample`` has the number and the cells of each row that is not empty. Unlike lines of CSV,
+    rows count from the top of the sheet.
     """
-    *title, last = (_Row(0, cells, len(cells), False) for cells in (*above, names))
-    wide = [row for row in title if len(row.cells) > 1]
-    has_names = any(not (row.is_marked or row.has_figure) for row in wide)
-    return (has_names and last.has_figure) or _has_table(wide, last, is_apart)
+    rows = [
+        _Row(line, cells, len(cells), at > 0 and line > sample[at - 1][0] + 1)
+        for at, (line, cells) in enumerate(sample[: index + 1 + ROWS_COMPARED])
+    ]
+    above = [row._replace(cells=[*filter(str.strip, row.cells)]) for row in rows[:index]]
+    names, below, first = rows[index], rows[index + 1 :], rows[0].line
+    wide = [row for row in above if len(row.cells) > 1]
+    filled = names._replace(cells=[*filter(str.strip, names.cells)])
+    if names.has_figure and any(not (row.is_marked or row.has_figure) for row in wide):
+        return Title(first, names.line)
+    if not _has_table(wide, filled, names.follows_gap):
+        return Title(names.line)
+    if not names.has_figure and _is_preamble(above, names, below):
+        return Title(names.line, first)
+    return Title(first, names.line)
 
 
 def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
@@ -153,6 +170,63 @@ def _find_names(rows: list[_Row]) -> Title:
     return title
 
 
+def _find_names_below_preamble(rows: list[_Row]) -> Title:
+    """Return a title that looks like a table itself, which is always in doubt."""
+    widest = 0
+    for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
+        above, below = rows[:index], rows[index + 1 : index + 1 + ROWS_COMPARED]
+        widest = max(widest, len(above[-1].cells))
+        if widest >= len(names.cells) and not names.follows_gap:
+            continue  # most rows, so they are told quickly
+        if _can_name(names, below) and _fits_above(above, names, below):
+            if _is_preamble(above, names, below):
+                return Title(names.line, 0)
+            # If the names are the first row that is too long, its error has the advice.
+            is_told = all(row.width == rows[0].width < len(names.cells) for row in above)
+            return Title(0, None if is_told or _is_repeated(names, below) else names.line)
+    return Title()
+
+
+def _fits_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
+    """Whether no row above the names can name the columns as well."""
+    rivals = [row for row in above if not _is_narrower(row, names, below)]
+    return not rivals or (
+        names.follows_gap
+        and _stands_out(names, below)
+        and all(row.has_figure or row.cells[0].endswith(":") for row in rivals)
+    )
+
+
+def _is_narrower(row: _Row, names: _Row, below: list[_Row]) -> bool:
+    cells = len(row.cells)
+    return cells < len(names.cells) and _most(len(one.cells) > cells for one in below)
+
+
+def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
+    """Whether rows that look like a table are a heading, settings or a summary above the real one,
+    and not the first rows of a table that gains columns."""
+    if _is_repeated(names, below) or _has_later_names(below):
+        return False
+    stands_out = _stands_out(names, below)
+    block = [row for row in above if len(row.cells) > 1]
+    if len(block) <= HEADING_LINES_MAX:
+        block = [row for row in block if not row.is_prose]
+    is_short = len(below) < min((len(block or above) - 1) / 2, ROWS_COMPARED)
+    if not block:  # the other reading is a single column whose last cells have separators
+        is_heading = names.follows_gap or (all(row.is_phrase for row in above) and not is_short)
+        return stands_out or (is_heading and not names.is_prose)
+    first = [cell.strip() for cell in block[0].cells]
+    if first == [cell.strip() for cell in names.cells if cell.strip()][: len(first)]:
+        return False  # the names are written again, with more of them
+    if block[0].has_figure and stands_out:  # such a row names no columns
+        return True
+    if is_short or all(row.follows_gap for row in below):  # a summary below, or double spacing
+        return False
+    if stands_out:
+        return any(row.follows_gap for row in (*above, names) if row.line > block[-1].line)
+    return names.follows_gap and any(row.has_figure for row in block)
+
+
 def _can_name(names: _Row, below: list[_Row]) -> bool:
     cells = [cell.strip() for cell in names.cells]
     if len(cells) < 2 or not below or not all(cells[1:]) or below[0].is_comment or names.has_figure:
@@ -160,6 +234,14 @@ def _can_name(names: _Row, below: list[_Row]) -> bool:
     fitting = [row.width > 1 and len(row.cells) <= len(cells) for row in below]
     is_complete = any(row.width >= len(cells) for row in below)
     return is_complete and fitting[0] and sum(fitting) >= FIT_SHARE_MIN * (len(below) - 1)
+
+
+def _has_later_names(rows: list[_Row]) -> bool:
+    """Whether most of these rows belong to another table, which begins after an empty line."""
+    return any(
+        row.follows_gap and not row.has_figure and _stands_out(row, rows[at + 1 :])
+        for at, row in enumerate(rows[: len(rows) // 2])
+    )
 
 
 def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:

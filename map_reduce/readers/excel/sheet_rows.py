@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.csv.title import may_be_data
+from map_reduce.readers.csv.title import ROWS_COMPARED, judge_sheet_title
 from map_reduce.readers.excel.workbooks import Sheet
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
 from map_reduce.readers.text.lines import Lines, PieceAt
@@ -119,7 +119,7 @@ class _SheetText(ConvertedText):
         elif sample:
             titles = _count_title_rows(sample) if wanted.skip < 0 else 0
             if titles:
-                _check_title(sample[: titles + 1], self._where)
+                _check_title(sample, titles, self._where)
             (number, self._names), *sample = sample[titles:]
             self.columns = _name_columns(self._names, sample)
             if titles:
@@ -200,14 +200,27 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     return index if any(isinstance(cell, str) for cell in sample[index][1].values()) else 0
 
 
-def _check_title(rows: list[NumberedRow], where: str) -> None:
-    """Refuse to leave out the rows above the last of these if they can be data."""
-    *above, names = ([str(cell) for cell in row.values() if _is_filled(cell)] for _, row in rows)
-    first, last = rows[0][0], rows[-1][0]
-    if may_be_data(above, names, is_apart=last > rows[-2][0] + 1):
+def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
+    """Refuse to leave out the first ``titles`` rows if they can be data, or warn of a doubt."""
+    rows = sample[: titles + 1 + ROWS_COMPARED]
+    columns = sorted(set().union(*(_filled_columns(row) for _, row in rows)))
+    texts = [
+        (number, [str(row[at]) if _is_filled(row.get(at)) else "" for at in columns])
+        for number, row in rows
+    ]
+    title = judge_sheet_title(texts, titles)
+    first, last = rows[0][0], rows[titles][0]
+    if title.lines == first:
         raise InputUnreadableError(
             f"row {first + 1} or row {last + 1} of {where} can name the columns. Pass "
             f"Excel(…, skip_lines={first}) for the first, or skip_lines={last} for the second"
+        )
+    if title.other_lines is not None:
+        warn(
+            f"the names of the columns in {where} are taken from row {last + 1}, and the rows "
+            f"above it are left out as a title. To confirm that, pass Excel(…, skip_lines={last}) "
+            f"or --skip-lines {last}. If row {first + 1} has the names, pass skip_lines={first}",
+            subject="title or names",
         )
 
 

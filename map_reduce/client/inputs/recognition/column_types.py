@@ -14,7 +14,11 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.recognition.decimal_marks import ColumnSample, choose_mark
+from map_reduce.client.inputs.recognition.decimal_marks import (
+    ColumnSample,
+    choose_evident_mark,
+    choose_mark,
+)
 from map_reduce.client.inputs.recognition.notices import tell_recognised
 from map_reduce.client.inputs.recognition.samples import FileSample, describe_mark, sample_files
 from map_reduce.errors import InputUnreadableError
@@ -58,7 +62,7 @@ class _SampledCells:
         absent = NULL_TEXTS.union(missing)
         signed = (text for text in texts if "," in text or "." in text)
         has_words = any(text.strip("0123456789.,eE+- ") for text in signed if text not in absent)
-        mark = given_mark or (UNKNOWN if has_words else self.find_mark())
+        mark = given_mark or (UNKNOWN if has_words else choose_evident_mark(self._parts))
         has_lists = any(sample.format.rows.separator.startswith(",") for sample in self._samples)
         if has_lists and not given_mark and mark == ",":  # there, "1,2" can well be two numbers
             mark = UNKNOWN

@@ -3,6 +3,9 @@
 ``7,5`` and ``1,200.5`` *show* their mark. ``1.200`` and ``1,200`` are *doubtful*: the mark changes
 them by a factor of 1,000. So a few stray cells never decide about them. If the sample leaves two
 readings, the mark is ``EITHER``, with which a doubtful number is an error that names ``decimal=``.
+
+``1,250,000`` and ``1,250.50`` also *prove* that the column separates thousands, which no slip of
+the finger does. They decide about any number of doubtful cells, with a warning.
 """
 
 from __future__ import annotations
@@ -14,9 +17,11 @@ from functools import partial
 from typing import NamedTuple
 
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import EITHER, UNKNOWN, read_both_ways
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
 
 STRAY_SHARE_MAX = 0.1
+
+_THOUSANDS = {".": "1,200", ",": "1.200"}
 
 _LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d|0\d+,\d+")
 """Texts such as ``1,2``, which can be two whole numbers as well."""
@@ -68,6 +73,37 @@ def count_signs(texts: Counter[str]) -> Signs:
 
 def choose_mark(columns: Sequence[ColumnSample]) -> str:
     """Return one mark for all these columns, as ``util/written_numbers.py`` defines it."""
+    mark = choose_evident_mark(columns)
+    signs = [count_signs(column.texts) for column in columns]
+    shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}
+    if len(shown) != 1 or mark in shown:
+        return mark
+    [proved], proofs = shown, []
+    for column, own in zip(columns, signs, strict=True):
+        if own.doubtful and choose_evident_mark([column]) != proved:
+            found = [text for text in column.texts.elements() if _is_proof(text)]
+            # One 1.250,50 does not change numbers that have a reading without it.
+            is_read = proved == "," and own.plain and mark in (UNKNOWN, ".")
+            if not found or (is_read and "".join(found).count(".") < 2):
+                return mark
+            proofs += found
+    if not proofs:
+        return mark
+    warn(
+        f"numbers are read with {MARK_NAMES[proved]}, so that {_THOUSANDS[proved]} is 1200, "
+        f"because their column also has {proofs[0].strip()!r}. To confirm that, pass "
+        f"decimal={proved!r} or --decimal {proved!r}",
+        subject=f"thousands beside {MARK_NAMES[proved]}",
+    )
+    return proved
+
+
+def _is_proof(text: str) -> bool:
+    return text.count(".") + text.count(",") > 1 and len(read_both_ways(text)) == 1
+
+
+def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
+    """Like :func:`choose_mark`, but a cell that proves a mark counts no more than others."""
     marks = set()
     for has_semicolons in {column.has_semicolons for column in columns}:
         alike = [column for column in columns if column.has_semicolons == has_semicolons]

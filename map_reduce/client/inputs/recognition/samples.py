@@ -41,6 +41,7 @@ from map_reduce.readers.storage.pipes import PEEK_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
+from map_reduce.util.user_warnings import no_warnings
 from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN
 
 FILES_MAX = 24
@@ -107,7 +108,8 @@ def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]
     the line of the next :func:`recognise`."""
     if files.format.rows.kind not in _SAMPLED_KINDS:
         return UNKNOWN
-    samples = [*sample_files(files, with_records=True)]
+    with no_warnings():  # the job reads the files again
+        samples = [*sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
     mark = _choose_mark(samples, columns, findings)
     session.untold_findings |= findings
