@@ -99,6 +99,13 @@ OTHER_STEPS = StepFigures("other", 0, "other steps")
 """Has the time of the steps for which there is no room."""
 
 
+class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
+    """Stored answers that items have got, and their step (``execution/calls/used_answers.py``)."""
+
+    step: str
+    ids: tuple[int, ...]
+
+
 class Tally(msgspec.Struct, frozen=True, array_like=True):
     """The user-code results of an attempt, or of all attempts of a job whose outputs count.
 
@@ -111,7 +118,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     are (subject, text), for the script (``util/user_warnings.py``). ``errors`` are the most
     frequent kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage
     all "records" or all "keys" were left out, or that some were and no "items" remain.
-    ``steps`` are those of a pipeline.
+    ``steps`` are those of a pipeline. ``answers`` are those of cached calls without ``dedupe``.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -126,6 +133,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     errors: tuple[tuple[str, int], ...] = ()
     total_loss: str = ""
     steps: tuple[StepFigures, ...] = ()
+    answers: AnswerIds | None = None
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

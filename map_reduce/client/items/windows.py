@@ -24,6 +24,7 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError
+from map_reduce.execution.calls.used_answers import UsedAnswers
 from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
 
@@ -86,6 +87,8 @@ class WindowLoop:
         self._input_error: Exception | None = None
         self._has_more = True
         self._items_read = self._skipped = self._calls_spent = 0
+        self._answers = UsedAnswers()
+        self._told: set[str] = set()  # the subjects of the run's warnings
 
     def results(
         self,
@@ -153,8 +156,10 @@ class WindowLoop:
             options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
         handle = self._start(data, options, self._calls_spent)
+        handle._share_warnings(self._told)
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
+            handle._add_answers_to(self._answers)
             self._skipped += handle.skipped_total
             self._calls_spent += handle._calls_charged
         except BadRecordsError as error:

@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -23,7 +24,7 @@ from map_reduce.errors import (
     UserCodeError,
 )
 from map_reduce.execution.batch_reader import read_batches
-from map_reduce.execution.batches import record_origin
+from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
@@ -35,6 +36,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.calls.pacing import Pacer
 from map_reduce.execution.calls.printing import divert_streams, write_printed
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.calls.used_answers import UsedAnswers
 from map_reduce.execution.error_text import format_error
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.placed import without_place
@@ -43,7 +45,7 @@ from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
-from map_reduce.util.user_warnings import context_for_warnings
+from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings
 
 JOURNAL_S = 2.0
 
@@ -53,6 +55,9 @@ JOURNAL_S_SOON = 0.25
 TRACED_ATTEMPT = 2
 """If calls run side by side, a crash cannot be traced to one record. So from this attempt on,
 counted from 0, the calls that were in flight at the last crash are made one at a time."""
+
+LOOK_BACK_RECORDS = 1000
+"""If a task begins among the records of one origin, it counts so many of those before it."""
 
 
 class _StageState(threading.local):
@@ -99,6 +104,8 @@ class AttemptCalls:
         self._thread_id = threading.get_ident()
         self._last_error: BaseException | None = None
         self._records_reused = 0
+        self._answers = UsedAnswers()
+        self._warnings: Warnings = ()
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
 
@@ -117,13 +124,13 @@ class AttemptCalls:
 
                 seeder, function = self._managed.seeder, self._managed.function
                 stack.enter_context(seeding.watching_concurrent_calls(seeder, function))
-            restore = partial(self._restore, self._open_journals(stack))
+            earlier = self._open_journals(stack)
             dispatcher, loop = self._create_dispatcher(), get_event_loop()
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
             self._buffer.on_room = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._tell_origin))
-            run = dispatcher.run(self._read_records(), restore)
+            run = dispatcher.run(self._read_records(earlier), partial(self._restore, earlier))
             # In a new context, since that of this thread stops the clock of the map loop.
             ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
             ended.add_done_callback(lambda _: self._buffer.fail(ended.exception() or EOFError()))
@@ -165,17 +172,29 @@ class AttemptCalls:
         parts = _state.invoker, _state.pacer, journal, self._buffer
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
-    def _read_records(self) -> Iterator[RecordCall]:
+    def _read_records(self, earlier: EarlierCalls) -> Iterator[RecordCall]:
         """Yield the attempt's records. They are copies, so the map loop has unchanged ones."""
         work, skipping = self._work, self._order.skipping
         known_bad = {suspect.position for suspect in skipping.known} if skipping else set()
+        look_back = LOOK_BACK_RECORDS if self._calls.limits.cache_key else 0
+        before: deque[tuple[Batch, int]] = deque(maxlen=look_back)
         for batch in read_batches(work.split, self._local.split):
             for index, number in enumerate(batch.positions):
                 if work.last is not None and number >= work.last:
                     return
-                if number >= work.first and number not in known_bad:
+                if number < work.first:
+                    before.append((batch, index))
+                elif number not in known_bad:
                     origin = record_origin(work.split, batch, index)
+                    while before:
+                        self._pass_over(earlier, origin, *before.popleft())
                     yield self._create_call(number, origin, batch.values[index])
+
+    def _pass_over(self, earlier: EarlierCalls, origin: Origin, batch: Batch, index: int) -> None:
+        """Let a record of an earlier task take its answer, if it has this origin. Otherwise an
+        equal record of this task would take that answer in place of its own."""
+        if record_origin(self._work.split, batch, index) == origin:
+            earlier.restore(self._create_call(batch.positions[index], origin, batch.values[index]))
 
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
         kind = BatchCall if self._managed.per_item else RecordCall
@@ -216,6 +235,9 @@ class AttemptCalls:
         for name, amount in call.counters.items():
             counter(name).add(amount)
         self._records_reused += call.is_cached
+        limits = self._calls.limits
+        if limits.cache_key and not (self._managed.dedupes or self._warnings):
+            self._warnings = self._answers.add(limits.step, call.list_answer_ids())
         self._streak = FailureStreak(self._streak.successes + 1)
         return call.result
 
@@ -266,4 +288,6 @@ class AttemptCalls:
             calls_started=status.started,
             calls_retried=status.retried,
         )
-        return replace(output, counts=counts, streak=self._streak)
+        warnings = join_warnings(output.tally.warnings, self._warnings)
+        tally = replace(output.tally, warnings=warnings, answers=self._answers.of_attempt())
+        return replace(output, counts=counts, tally=tally, streak=self._streak)

@@ -38,6 +38,7 @@ class BatchCall(RecordCall):
         self.counters, self.needs_origin = whole.counters, whole.needs_origin
         self.conclude(whole.result, None)
         self.is_cached, self.error = self.error is None, None
+        self.answer_id = whole.answer_id if self.is_cached else 0
         return self.is_cached
 
     def conclude(self, result: Any, error: BaseException | None) -> None:
@@ -71,6 +72,9 @@ class BatchCall(RecordCall):
                 "per_item or dedupe, it must return one result for each item, in the same order"
             )
         return results
+
+    def list_answer_ids(self) -> list[int]:
+        return [call.answer_id for call in (self, *self.parts) if call.answer_id]
 
     def to_rows(self) -> list[JournalRow]:
         if type(self.result) is NotCalled:

@@ -34,6 +34,7 @@ class ManagedFunction:
         spreads: whether each record is a tuple of the function's arguments.
         per_item: whether each record is a batch, with one result for each of its items.
         has_version: whether its step has a version.
+        dedupes: whether equal items are meant to share an answer.
         seeder: seeds the calls, if the job has a seed.
         is_dry: whether no call is made.
     """
@@ -46,6 +47,7 @@ class ManagedFunction:
         spreads: bool = False,
         per_item: bool = False,
         has_version: bool = False,
+        dedupes: bool = False,
         seeder: Seeder | None = None,
         is_dry: bool = False,
     ) -> None:
@@ -54,6 +56,7 @@ class ManagedFunction:
         self.spreads = spreads
         self.per_item = per_item
         self.has_version = has_version
+        self.dedupes = dedupes
         self.seeder = seeder
         self.is_dry = is_dry
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs

@@ -17,6 +17,7 @@ import msgspec
 from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 from map_reduce.messages.entry_names import journal_name
+from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.util.secret_values import reveal
 
@@ -31,6 +32,8 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
         origin: a digest of where the record comes from.
         pickled: the function's result, or its exception if it ``has_failed``. Secrets in it
             are concealed (``util/secret_values.py``).
+        answer_id: tells this outcome from all others (``used_answers.py``). Earlier releases have
+            stored none, so their rows get one when they are read.
     """
 
     number: int
@@ -41,6 +44,12 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     pickled: bytes
     counters: dict[str, int]
     printed: list[tuple[str, bytes]]
+    answer_id: int = 0
+
+
+def make_answer_id(unique: bytes) -> int:
+    """Return the id of an answer, from bytes that no other answer has."""
+    return int.from_bytes(digest_of(unique)[:8], "big") >> 1
 
 
 class _JournalFile(msgspec.Struct, frozen=True, array_like=True):
@@ -192,11 +201,12 @@ def _read(path: Path, tokens: ObjectTokens) -> Iterable[tuple[object, ...]]:
     except (OSError, *NOT_DECODABLE):  # its records are called again
         return
     adopt_tokens(journal.tokens, tokens)
-    for row in sorted(journal.rows, key=lambda row: row.number):
+    for index, row in enumerate(sorted(journal.rows, key=lambda row: row.number)):
         is_free = not (row.has_failed or row.needs_origin)
+        answer_id = row.answer_id or make_answer_id(f"{path.name} {index}".encode())
         try:
             encoded = msgspec.msgpack.encode(
-                msgspec.structs.replace(row, pickled=reveal(row.pickled))
+                msgspec.structs.replace(row, pickled=reveal(row.pickled), answer_id=answer_id)
             )
         except ConfigError:  # its key was replaced since; another row can have the new one
             continue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from typing import Any
 
 from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError
-from map_reduce.execution.calls.journal import JournalRow
+from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.execution.calls.printing import Printed
 from map_reduce.execution.error_text import exception_chain
 from map_reduce.execution.faults import Fault, classify
@@ -36,6 +37,7 @@ class RecordCall:
         needs_origin: whether the function has asked for the record's origin.
         is_cached: whether the outcome is from an earlier run.
         is_restored: whether it is from any journal.
+        answer_id: that of its row in a journal; 0 if it has none.
         seed: decides its random numbers, if the job has a seed.
         set_seeds: seeds the generators for it, if no other call runs beside it.
     """
@@ -52,6 +54,7 @@ class RecordCall:
     is_cached: bool = False
     is_restored: bool = False
     size_bytes: int = OVERHEAD_BYTES
+    answer_id: int = 0
     seed: str = ""
     set_seeds: Callable[[], None] | None = None
 
@@ -67,6 +70,10 @@ class RecordCall:
         """Take what a call has returned or raised."""
         self.result, self.error = result, error
 
+    def list_answer_ids(self) -> list[int]:
+        """Return the ids of the stored answers that its result consists of."""
+        return [self.answer_id] if self.answer_id else []
+
     def to_rows(self) -> list[JournalRow]:
         """Return the outcome for the journal, if it is new and final, and pickles."""
         if self.is_restored:
@@ -81,7 +88,9 @@ class RecordCall:
             return []
         pickled = conceal(pickled, known_secrets())
         identity = self.number, self.digest, self.origin_digest, self.needs_origin
-        return [JournalRow(*identity, self.error is not None, pickled, self.counters, printed)]
+        outcome = self.error is not None, pickled, self.counters, printed
+        self.answer_id = make_answer_id(os.urandom(16))
+        return [JournalRow(*identity, *outcome, self.answer_id)]
 
     def restore(self, row: JournalRow, *, is_cached: bool) -> bool:
         """Take the outcome from a journal. Returns False if it does not unpickle."""
@@ -92,7 +101,7 @@ class RecordCall:
             return False
         self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
         self.counters, self.is_cached, self.is_restored = row.counters, is_cached, True
-        self.needs_origin = row.needs_origin
+        self.needs_origin, self.answer_id = row.needs_origin, row.answer_id
         self.size_bytes += len(row.pickled)
         if not is_cached:  # the node leaves out the lines that an earlier attempt has shown
             self.printed = [

@@ -127,6 +127,7 @@ class _StageProgram:
                 call.policy.retry,
                 per_item=call.policy.per_item,
                 has_version=call.policy.version is not None,
+                dedupes=call.policy.dedupe,
                 seeder=seeder,
                 is_dry=call.policy.is_dry,
             )

@@ -114,7 +114,7 @@ def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
         progress=ending.progress,
         skipped=tally.records_skipped + tally.keys_skipped,
         failure=ending.failure,
-        tally=msgspec.structs.replace(tally, bad_blocks=(), bad_list=None),
+        tally=msgspec.structs.replace(tally, bad_blocks=(), bad_list=None, answers=None),
         figures=ending.figures,
         timeline=ending.timeline,
         owner=ending.owner,

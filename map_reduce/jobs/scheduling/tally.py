@@ -21,10 +21,11 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
-from map_reduce.messages.tally import rank_errors
+from map_reduce.messages.tally import AnswerIds, rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 if TYPE_CHECKING:
+    from map_reduce.execution.calls.used_answers import UsedAnswers
     from map_reduce.jobs.scheduling.step_totals import StepTotals
 
 TaskPosition = tuple[int, int]
@@ -66,6 +67,7 @@ class JobTally:
         self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
         self._steps: StepTotals | None = None
+        self._answers: UsedAnswers | None = None
         self.step_bytes_max = 0  # the most that the steps of one task take in a message
         self.add("", (0, 0), earlier)  # this phase comes before all others
 
@@ -94,6 +96,8 @@ class JobTally:
         self._total_loss = self._total_loss or tally.total_loss
         if tally.warnings:
             self._add_warnings((phase, task), tally.warnings)
+        if tally.answers is not None:
+            self._add_warnings((phase, task), self._add_answers(tally.answers))
         if tally.bad_blocks:
             self._bad_blocks[phase, task] = tally.bad_blocks
         if kept := tally.skipped[: self._room]:
@@ -106,9 +110,14 @@ class JobTally:
         steps = () if self._steps is None else self._steps.add(tally.steps)
         if phase:
             self.step_bytes_max = max(self.step_bytes_max, STEP_BYTES * len(steps))
-        return replace(
-            tally, counters=tuple(counters), skipped=(), stacks=(), warnings=(), steps=steps
-        )
+        small = replace(tally, skipped=(), stacks=(), warnings=(), answers=None)
+        return replace(small, counters=tuple(counters), steps=steps)
+
+    def _add_answers(self, answers: AnswerIds) -> Warnings:
+        from map_reduce.execution.calls import used_answers  # late: few jobs have cached calls
+
+        self._answers = self._answers or used_answers.UsedAnswers()
+        return self._answers.add(answers.step, answers.ids)
 
     def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:
         """Keep those with new subjects. They stay true if the task's output is lost."""
@@ -135,6 +144,7 @@ class JobTally:
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
             self._steps.take_back(tally.steps)
+        self._answers = None  # the task will use its answers again
         self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 
@@ -166,6 +176,8 @@ class JobTally:
         )
 
     def final(self) -> Tally:
-        """The sums with the blocks of all bad records, which can be too many for a message."""
+        """The sums with ids of answers, and with the blocks of all bad records, which can be too
+        many for a message."""
         blocks = chain.from_iterable(self._bad_blocks[task] for task in sorted(self._bad_blocks))
-        return replace(self.shown(), bad_blocks=tuple(blocks))
+        answers = None if self._answers is None else self._answers.of_job()
+        return replace(self.shown(), bad_blocks=tuple(blocks), answers=answers)

@@ -1,0 +1,64 @@
+"""Notices that several items of a run get the same stored answer.
+
+The cache finds an answer by the content of its item. That is right if the item has moved, but not
+if equal items are samples. One task cannot tell these cases apart. So each answer has a random id,
+and an id that is used twice causes a warning::
+
+    an attempt ──Tally.answers──▶ the job's tally ──Tally.answers──▶ a run of several jobs
+
+Each of the three has a :class:`UsedAnswers`. If there are too many ids, all keep the smallest ones,
+so they watch the same sample of the answers.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterable
+
+from map_reduce.messages.tally import AnswerIds
+from map_reduce.util.user_warnings import Warnings
+
+IDS_MAX = 100_000
+"""They fit into a quarter of a message."""
+
+JOB_IDS_MAX = 4096
+"""So many are stored with the end of a job."""
+
+
+class UsedAnswers:
+    """The ids of the answers that items have got so far."""
+
+    def __init__(self) -> None:
+        self._step = ""
+        self._ids: set[int] = set()
+        self._id_max: float = math.inf
+
+    def add(self, step: str, ids: Iterable[int]) -> Warnings:
+        """Note that items of a step have got these answers. Returns the warning, if one is due."""
+        self._step, is_shared = step, False
+        for one in ids:
+            is_shared = is_shared or one in self._ids
+            if one <= self._id_max:
+                self._ids.add(one)
+            if len(self._ids) > IDS_MAX:
+                self._ids = set(heapq.nsmallest(IDS_MAX // 2, self._ids))
+                self._id_max = max(self._ids)
+        return ((f"shared answers of {step}", _describe_sharing(step)),) if is_shared else ()
+
+    def of_attempt(self) -> AnswerIds | None:
+        """Return the ids for the tally of an attempt; None if there are none."""
+        return AnswerIds(self._step, tuple(self._ids)) if self._ids else None
+
+    def of_job(self) -> AnswerIds:
+        """Return the ids for the last tally of a job."""
+        return AnswerIds(self._step, tuple(heapq.nsmallest(JOB_IDS_MAX, self._ids)))
+
+
+def _describe_sharing(step: str) -> str:
+    return (
+        f"{step}: equal items have got copies of the same answer from the cache. If each needs its "
+        "own answer, as samples and votes do, number the items: [(prompt, n) for n in range(100)]. "
+        "These are new items, so they are called again. If equal items can share an answer, pass "
+        "dedupe=True to this step of the pipeline, or to server.map"
+    )

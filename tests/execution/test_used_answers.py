@@ -1,0 +1,45 @@
+"""The ids by which a run notices that items share a stored answer."""
+
+import msgspec
+
+from map_reduce.execution.calls import used_answers
+from map_reduce.execution.calls.journal import JournalIndex
+from map_reduce.jobs.scheduling.tally import JobTally
+from map_reduce.messages.tally import AnswerIds, Tally
+
+
+def using(*ids):
+    return Tally(answers=AnswerIds("map(ask)", ids))
+
+
+def test_only_the_smallest_of_many_ids_are_kept_and_watched(monkeypatch):
+    monkeypatch.setattr(used_answers, "IDS_MAX", 10)
+    used = used_answers.UsedAnswers()
+    assert not used.add("map(ask)", range(1000, 0, -1))
+    assert len(used.of_attempt().ids) <= 10
+    assert used.add("map(ask)", [1])
+
+
+def test_a_task_that_runs_again_does_not_share_answers_with_itself():
+    job = JobTally()
+    job.take_back("map", (0, 0), job.add("map", (0, 0), using(1, 2)))
+    assert job.add("map", (0, 0), using(1, 2)).answers is None  # the job's record has no room
+    assert not job.shown().warnings
+    job.add("map", (1, 0), using(3, 2))
+    assert job.shown().warnings
+
+
+def test_equal_rows_of_earlier_releases_get_different_ids_that_every_worker_agrees_on(tmp_path):
+    row = [0, b"digest", b"origin", False, False, b"answer", {}, []]
+    paths = [tmp_path / "first", tmp_path / "second"]
+    for path in paths:
+        path.write_bytes(msgspec.msgpack.encode([[], [row, row]]))
+
+    def read_ids(paths):
+        index = JournalIndex(paths, ())
+        ids = {index.find_by_content(b"digest", b"origin", n).answer_id for n in range(4)}
+        index.close()
+        return ids
+
+    assert len(read_ids(paths)) == 4
+    assert read_ids(paths) == read_ids(paths[::-1])

@@ -1,0 +1,99 @@
+"""A run warns once if equal items get the same stored answer, and not otherwise."""
+
+import uuid
+import warnings
+from contextlib import contextmanager
+
+import pytest
+
+from map_reduce import Cache, Options
+from map_reduce.client.items import windows
+from map_reduce.errors import CallLimitError, MapReduceWarning
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:.*equal items")]
+
+
+@pytest.fixture
+def cached():
+    return Options(cache=Cache(values=uuid.uuid4().hex))
+
+
+def ask(question):
+    return uuid.uuid4().hex
+
+
+def ask_all(questions):
+    return [*map(ask, questions)]
+
+
+@contextmanager
+def one_warning(step="map(ask)"):
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always", MapReduceWarning)
+        yield
+    (text,) = (str(warning.message) for warning in said)
+    assert all(part in text for part in (step, "equal items", "(prompt, n)", "dedupe=True"))
+
+
+def test_samples_after_a_limit_warn_also_if_their_stage_is_reused(read, cached):
+    questions = read(["Name a colour."] * 100, options=cached)
+    with pytest.raises(CallLimitError):
+        questions.map(ask, concurrency=4, calls_max=10).collect()
+    answers = questions.map(ask, concurrency=4, calls_max=0).count_by().sort()
+    for is_reused in False, True:
+        with one_warning():
+            run = answers.start()
+            assert len(run.result()) == 10
+        assert ("reused stages 1, 2" in run.report.cache) == is_reused
+    assert len(set(questions.map(ask, dedupe=True, calls_max=0).collect())) == 1
+
+
+def test_more_votes_warn_also_in_the_rounds_of_take(read, cached):
+    def vote(times):
+        return read(["a", "b"], options=cached).flat_map(lambda q: [q] * times).map(ask, retry=2)
+
+    vote(1).collect()
+    with one_warning():
+        assert len(set(vote(5).collect())) == 2
+    with one_warning():
+        assert vote(5).filter(lambda answer: False).take(1) == []
+
+
+def test_equal_items_in_different_tasks_warn_and_moved_ones_do_not(read, cached):
+    def answer(items):
+        return read(items, options=cached).map(ask, concurrency=4).collect()
+
+    first = answer([*range(100)])
+    assert answer([*range(100)][::-1]) == first[::-1]
+    with one_warning():
+        assert answer([*range(100), 0]) == [*first, first[0]]
+
+
+def test_stored_samples_of_one_origin_stay_different_in_several_tasks(read, cached):
+    answers = read(["a"], options=cached).flat_map(lambda q: [q] * 100).map(ask, concurrency=4)
+    first = answers.collect()
+    assert answers.collect() == first
+    assert len(set(first)) == 100
+
+
+def test_equal_items_in_different_windows_warn_once(server, cached, monkeypatch):
+    monkeypatch.setattr(windows, "FIRST_ITEMS", 1)
+    monkeypatch.setattr(windows, "ITEMS_MAX", 1)
+    monkeypatch.setattr(windows, "stable_chunks", _in_single_chunks(windows.stable_chunks))
+    with one_warning():
+        assert len(set(server.map(ask, iter("aaa"), options=cached, retry=2))) == 1
+
+
+def _in_single_chunks(cut):
+    return lambda items, size: cut(items, 1)
+
+
+@pytest.mark.parametrize("per_item", [False, True])
+def test_equal_batches_and_their_items_warn(read, cached, per_item):
+    def answer(count):
+        questions = read(["a"] * count, options=cached)
+        return questions.map_batches(ask_all, size=2, per_item=per_item, retry=2).collect()
+
+    answer(2)
+    with one_warning("map_batches(ask_all)"):
+        assert len(set(answer(6))) == 2
