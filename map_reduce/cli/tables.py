@@ -119,7 +119,7 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
 
     The last item can add a column, or widen one. So the rows wait in a temporary file.
     """
-    formulas = _Formulas()
+    formulas = _FormulaGuard()
     to_text = {"table": readable_text, "csv": formulas.protect}.get(style, cell_text)
     cells = map(layout.to_row, _in_one_spelling(items))
     rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
@@ -174,7 +174,7 @@ def _begin_table(
     return join(columns if style == "tsv" else map(readable_text, columns)), join
 
 
-class _Formulas:
+class _FormulaGuard:
     """Protects the cells that a spreadsheet would run as formulas, and tells the user of them."""
 
     def __init__(self) -> None:
