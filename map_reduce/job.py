@@ -93,6 +93,8 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
         values: any other data that the results depend on, such as the name of a model.
         version: replaces the fingerprint of the code. Edits to the functions, and to all that they
             use, are then ignored until you change the version.
+        take_over: the code from a warning about answers that were stored before a move or another
+            change, or a list of such codes. The step uses these answers from now on.
 
     Raises:
         ConfigError: an argument has the wrong type.
@@ -101,6 +103,7 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
     files: Sequence[str | os.PathLike[str]] | str | os.PathLike[str] = ()
     values: Any = None
     version: str | int | None = None
+    take_over: Sequence[str] | str = ()
 
     def __post_init__(self) -> None:
         files = [self.files] if isinstance(self.files, str | os.PathLike) else self.files
@@ -113,6 +116,15 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(
                 f'Cache(version={shown(self.version)}): give a text or a whole number, such as "2"'
             )
+        codes = [self.take_over] if isinstance(self.take_over, str) else self.take_over
+        if not isinstance(codes, list | tuple) or not all(
+            isinstance(code, str) and re.fullmatch(r"[0-9a-f]+", code) for code in codes
+        ):
+            raise ConfigError(
+                f"Cache(take_over={shown(self.take_over)}): give the code that the warning about "
+                "stored answers names, or a list of such codes. estimate() shows it without a call"
+            )
+        force_setattr(self, "take_over", tuple(codes))
 
 
 class Options(msgspec.Struct, frozen=True):

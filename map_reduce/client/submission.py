@@ -237,7 +237,7 @@ def submit(
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
-            use = lookup.look_up([cached_jobs.describe_feed(job, sources, split_input)])
+            use = cached_jobs.look_up_job(lookup, job, sources, split_input)
             lookup.note_run(use, submission.job_id)
             # The ranges of a sort would need a sample, for which records are mapped again.
             partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)

@@ -8,6 +8,7 @@ result.
 ``plain.py``     built-in data, at the speed of pickle
 ``values.py``    any object, by what pickle would send of it
 ``walk.py``      the user's functions and classes, and all that they refer to
+``names.py``     the names of functions whose code a version stands for
 ``tokens.py``    the names by which runs recognise each other's classes and markers
 ``sources.py``   the syntax trees of the user's modules
 ``packages.py``  the versions of installed packages
@@ -18,14 +19,18 @@ result.
 
 from map_reduce.fingerprints.fingerprint import (
     Fingerprint,
+    combine_parts,
     describe_change,
     describe_unknown,
     fingerprint_code,
     fingerprint_items,
 )
+from map_reduce.fingerprints.names import Name
 
 __all__ = [
     "Fingerprint",
+    "Name",
+    "combine_parts",
     "describe_change",
     "describe_unknown",
     "fingerprint_code",

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from map_reduce._version import PYTHON
 from map_reduce.fingerprints import declared, process
+from map_reduce.fingerprints.names import FOLDER_PART, Name, name_functions
 from map_reduce.fingerprints.packages import digest_packages
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.sources import MODULE_PART, digest_modules
@@ -23,6 +24,7 @@ from map_reduce.job import Cache
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling.ownership import project_folder
 from map_reduce.readers.frames import DataFrameRows
+from map_reduce.util.environment import Secrets, known_secrets
 
 WORK_VERSION = "0.2.0.dev0"
 """Stands for this library's code in the keys of the cache. It does not follow the releases.
@@ -43,12 +45,15 @@ _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
 class Fingerprint(NamedTuple):
     """A digest, the digests of its parts by names for people, and the tokens by which this run's
     pickles refer to the classes and markers in it. ``ignored`` has the parts that a version stands
-    for, as far as they can be compared."""
+    for, as far as they can be compared. With a version, it has a ``name``, and ``is_taken_over``
+    says whether the user has replaced the digest by that of another name."""
 
     digest: bytes
     parts: Mapping[str, bytes]
     tokens: ObjectTokens
     ignored: Mapping[str, bytes] = {}
+    name: Name | None = None
+    is_taken_over: bool = False
 
 
 def fingerprint_code(
@@ -65,26 +70,41 @@ def fingerprint_code(
     """
     parts = {"the version of Python": digest_literal(PYTHON)}
     dependencies = declared.digest_files(cache.files) | _digest_values(cache.values)
+    if not is_of_step:
+        parts |= dependencies
     walk = Walk()
+    code = _digest_code(walk, functions)  # also with a version, for the tokens
+    if cache.version is None:
+        parts |= code | {"the version of map-reduce": digest_literal(WORK_VERSION)}
+        return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
+
+    parts["the version"] = digest_literal(cache.version)
+    common, folder = combine_parts(parts), None
+    if is_of_step:
+        folder = os.path.realpath(project_folder())
+        parts[FOLDER_PART] = digest_literal(folder)
+
+    def describe(code: dict[str, bytes], secrets: Secrets) -> tuple[dict[str, bytes], ...]:
+        """Return the parts that count, and those that the version stands for."""
+        names = NameWalk(with_paths=is_of_step, secrets=secrets)
+        names.add_roles(functions)
+        code = code | dependencies if is_of_step else code
+        return parts | names.finish(), {
+            n: part for n, part in code.items() if UNKNOWN_PART not in n
+        }
+
+    exact, ignored = public, public_code = describe(code, ())
+    if secrets := known_secrets():
+        public, public_code = describe(_digest_code(Walk(secrets=secrets), functions), secrets)
+    digests = combine_parts(exact), combine_parts(public)
+    name = name_functions(functions, digests, common, public_code, folder)
+    return Fingerprint(digests[0], exact, walk.list_tokens(), ignored, name)
+
+
+def _digest_code(walk: Walk, functions: Mapping[str, Any]) -> dict[str, bytes]:
     walk.add_roles(functions)
     process.add_patches(walk)
-    code = _complete(walk) | process.digest_settings()  # also with a version, for the tokens
-    if is_of_step:
-        code |= dependencies
-        parts["the project's folder"] = digest_literal(os.path.realpath(project_folder()))
-    else:
-        parts |= dependencies
-    ignored = {}
-    if cache.version is None:
-        parts |= code
-        parts["the version of map-reduce"] = digest_literal(WORK_VERSION)
-    else:
-        names = NameWalk(with_paths=is_of_step)
-        names.add_roles(functions)
-        parts |= names.finish()
-        parts["the version"] = digest_literal(cache.version)
-        ignored = {name: part for name, part in code.items() if UNKNOWN_PART not in name}
-    return Fingerprint(_combine(parts), parts, walk.list_tokens(), ignored)
+    return _complete(walk) | process.digest_settings()
 
 
 def _digest_values(values: Any) -> dict[str, bytes]:
@@ -94,7 +114,7 @@ def _digest_values(values: Any) -> dict[str, bytes]:
     walk.add_part(_VALUES_PART, values)
     parts = _complete(walk)
     unknown = {name: part for name, part in parts.items() if UNKNOWN_PART in name}
-    return {_VALUES_PART: _combine(parts), **unknown}
+    return {_VALUES_PART: combine_parts(parts), **unknown}
 
 
 def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Fingerprint:
@@ -106,7 +126,7 @@ def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Finger
     walk = (Walk if with_code else ContentWalk)(is_input=True)
     walk.add_part("the items", items if isinstance(items, DataFrameRows) else list(items))
     parts = _complete(walk) if with_code else walk.finish()
-    return Fingerprint(_combine(parts), parts, walk.list_tokens())
+    return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
 
 
 def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> str:
@@ -143,5 +163,6 @@ def _complete(walk: Walk) -> dict[str, bytes]:
     return walk.finish() | modules | digest_packages(walk.packages) | process.digest_variables(walk)
 
 
-def _combine(parts: Mapping[str, bytes]) -> bytes:
+def combine_parts(parts: Mapping[str, bytes]) -> bytes:
+    """Return the digest of a fingerprint that has these parts."""
     return digest_literal(sorted(parts.items()))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import io
 import pickle
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from map_reduce.messages.identifiers import DIGEST_BYTES
@@ -65,16 +65,16 @@ def digest_literal(value: Any) -> bytes:
     return digest_bytes(ascii(value).encode())
 
 
-def digest_plain(value: Any) -> bytes | None:
-    """Return the digest of built-in data; None if it has sets, cycles or other objects, or if it is
-    large."""
+def digest_plain(value: Any, refuses: Callable[[bytes], object] | None = None) -> bytes | None:
+    """Return the digest of built-in data; None if it has sets, cycles or other objects, if it is
+    large, or if ``refuses`` is true of its pickle."""
     try:
         data = _dump(value, _PlainPickleFile(), 4)
         if pickle.EMPTY_SET in data or pickle.FROZENSET in data:  # or just such a byte of a number
             _dump(value, io.BytesIO(), _PROTOCOL_WITHOUT_SETS)
     except (_NotPlain, ValueError, RecursionError):  # the last two are for cycles
         return None
-    return digest_bytes(data)
+    return None if refuses is not None and refuses(data) else digest_bytes(data)
 
 
 def _dump(value: Any, file: io.BytesIO, protocol: int) -> bytes:

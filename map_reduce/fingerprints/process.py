@@ -62,7 +62,8 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
         texts = " ".join(word for word in walk.words if "$" in word)
         for name, value in sorted(os.environ.items()):
             if name in walk.words or f"${name}" in texts or f"${{{name}}}" in texts:
-                parts[f"the environment variable {name}"] = digest_literal((name, value))
+                variable = name, walk.without_secrets(value)
+                parts[f"the environment variable {name}"] = digest_literal(variable)
     if not _ARGUMENT_READERS.isdisjoint(walk.words):
         parts["the command line"] = digest_literal(sys.argv[1:])
     return parts

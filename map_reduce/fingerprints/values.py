@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain
+from map_reduce.job import Cache
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
@@ -26,6 +27,9 @@ from map_reduce.pickling.pickler import Pickler
 from map_reduce.pickling.special_types import reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.util.bytecode import read_code
+from map_reduce.util.environment import Secrets
+from map_reduce.util.redaction import redact_address
+from map_reduce.util.secret_values import find_secrets, hide
 
 BATCH_ENTRIES = 1000
 """So many entries of a container are pickled at once."""
@@ -60,10 +64,14 @@ class ValueDigester:
     into them.
 
     It looks at ``type(value)`` only, because ``isinstance`` makes lazy objects do their work.
+
+    Args:
+        secrets: these count by the names of their variables, and not by their values.
     """
 
-    def __init__(self, set_levels: int = SORTED_LEVELS + 1) -> None:
+    def __init__(self, set_levels: int = SORTED_LEVELS + 1, secrets: Secrets = ()) -> None:
         self._set_levels = set_levels
+        self._secrets = secrets
         self.part = ""
         """The name of the part that is being digested."""
         self._numbers = itertools.count()
@@ -89,7 +97,7 @@ class ValueDigester:
         """
         kind: Any = type(value)
         if (encode := _ATOMS.get(kind)) is not None:
-            return digest_bytes(encode(value))
+            return digest_bytes(encode(self.without_secrets(value) if self._secrets else value))
         if (known := self._known.get(id(value))) is not None:
             if known[2] is not None:
                 self.note_shared(value, known[2])
@@ -109,6 +117,25 @@ class ValueDigester:
             del self._open[id(value)]
         self._known[id(value)] = value, digest, place
         return digest
+
+    def without_secrets(self, value: Any) -> Any:
+        """Return a text or bytes with the names of variables in place of their secrets. Of an
+        address, the place still counts: another database gives other answers."""
+        if type(value) is bytes:
+            found = find_secrets(value, self._secrets)
+        elif type(value) is str:
+            found = find_secrets(value.encode("utf-8", "surrogatepass"), self._secrets)
+        else:
+            return value
+        if not found:
+            return value
+        names = sorted(
+            (name, redact_address(secret.decode(errors="replace")) if b"://" in secret else "")
+            for name, secret in found
+        )
+        text = value if type(value) is str else value.decode("utf-8", "surrogateescape")
+        hidden = ascii((hide(text, found), names))
+        return hidden if type(value) is str else hidden.encode()
 
     def digest_all(self, tag: str, values: Iterable[Any]) -> bytes:
         """Return one digest for these objects in their order."""
@@ -163,7 +190,8 @@ class ValueDigester:
         if len(values) < FEW_ENTRIES:
             return self.digest_all(tag, values)
         batches = (values[at : at + BATCH_ENTRIES] for at in range(0, len(values), BATCH_ENTRIES))
-        digests = [digest_plain(batch) or self.digest_all("batch", batch) for batch in batches]
+        refuses = functools.partial(find_secrets, secrets=self._secrets)
+        digests = [digest_plain(one, refuses) or self.digest_all("batch", one) for one in batches]
         return digest_bytes(tag.encode(), b" in batches:", *digests)
 
     def _order(self, members: Iterable[Any]) -> list[Any]:
@@ -237,6 +265,11 @@ class ValueDigester:
         make, arguments, state, items, pairs, fill = (*reduced, None, None, None, None)[:6]
         if issubclass(kind, Broadcast) and make is load_broadcast:
             arguments = arguments[:1]  # without the id of its job
+        if kind is Cache:  # ``take_over`` changes no output, and keys that exist are without it
+            arguments = (
+                kind,
+                {name: one for name, one in arguments[1].items() if name != "take_over"},
+            )
         if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
             return kind, value.cls_var_name, value.func, value.info  # without the class's address
         return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill

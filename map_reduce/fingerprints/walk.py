@@ -39,6 +39,7 @@ from map_reduce.pickling.ownership import (
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.process_objects import reseed_generator
 from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code, read_code
+from map_reduce.util.environment import Secrets
 
 ROLE_PART = "the argument "
 SHARING_PART = "the sharing of objects"
@@ -82,8 +83,8 @@ class Walk(ValueDigester):
         is_input: whether it digests items, which can refer to markers of the functions.
     """
 
-    def __init__(self, *, is_input: bool = False) -> None:
-        super().__init__()
+    def __init__(self, *, is_input: bool = False, secrets: Secrets = ()) -> None:
+        super().__init__(secrets=secrets)
         self.modules: set[str] = set()
         """The user's modules that workers import."""
         self.whole_modules: set[str] = set()
@@ -367,8 +368,8 @@ class NameWalk(Walk):
         with_paths: whether the paths of the user's files count, and not only the script's name.
     """
 
-    def __init__(self, *, with_paths: bool = False) -> None:
-        super().__init__()
+    def __init__(self, *, with_paths: bool = False, secrets: Secrets = ()) -> None:
+        super().__init__(secrets=secrets)
         self._with_paths = with_paths
 
     def digest(self, value: Any) -> bytes:

@@ -122,8 +122,9 @@ def test_two_projects_share_no_results(read, version, monkeypatch):
     assert run("/moods", "mood of ") == ["mood of a"]
     with warning_of("`PROMPT`"):
         assert run("/moods", "topic of ") == ["mood of a"]
-    with warning_of():
-        assert run("/topics", "topic of ") == ["topic of a"]
+    with warning_of("folder has changed from /moods; `PROMPT` has changed"):
+        for _ in range(2):
+            assert run("/topics", "topic of ") == ["topic of a"]
 
 
 def test_functions_with_one_name_in_one_pipeline_are_not_mixed(read, version):

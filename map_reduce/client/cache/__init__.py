@@ -7,6 +7,7 @@
   are reused, and ``restoring`` hands their outputs to the job.
 - ``calls`` names the place for the results of managed calls.
 - ``summary`` tells the user what is reused, and ``last_run`` what has changed since.
+- ``namesakes`` finds the results that functions with a version have under an earlier name.
 - ``code_warnings`` warns of code that prevents reuse, and of changes that a version hides.
 
 ``docs/internals/cache.md`` lists the parts of the cache in nodes and workers.

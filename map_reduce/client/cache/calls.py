@@ -6,6 +6,8 @@ not on its limits, on its input, or on other steps.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import partial
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -15,10 +17,12 @@ from map_reduce.client.cache.code import Fingerprinter
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
+from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.cache.namesakes import Namesake
 from map_reduce.errors import ConfigError
 from map_reduce.execution.pipeline.plan import PipelinePlan
-from map_reduce.fingerprints import Fingerprint, describe_change
-from map_reduce.job import Cache
+from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
+from map_reduce.fingerprints.names import FOLDER_PART
 from map_reduce.messages import derive_key
 
 STEP_NUMBERS = 64
@@ -49,22 +53,52 @@ class CachedCalls(NamedTuple):
         change = last and describe_change(last.parts, FeedRun.of(self._feed).parts)
         return f"{self.name} differs from its last run: {change}" if change else ""
 
+    def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
+        """Yield the results of the job's last run, if it had these functions and this version."""
+        parts, last = self.fingerprint.parts, load_last_run(store, job_name, self._feed)
+        if last is None or last.parts.keys() != FeedRun.of(self._feed).parts.keys():
+            return
+        if all(last.parts[part] == parts[part] for part in parts if part.startswith("the version")):
+            digest = combine_parts({part: last.parts[part] for part in parts})
+            declared = self.fingerprint.digest[len(digest) :]
+            key = _key(self.fingerprint._replace(digest=digest + declared))
+            has_moved = last.parts.get(FOLDER_PART) != parts.get(FOLDER_PART)
+            yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
+
     def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
         """Remember the function, so that the next run can say what has changed."""
         save_run(store, EntryOwner(job_id, job_name), self._feed, FeedRun.of(self._feed))
 
 
-def describe_calls(stage: int, name: str, function: Any, cache: Cache) -> CachedCalls:
-    """Describe the calls of a job's function. Raises ConfigError for a missing dependency."""
-    fingerprint = Fingerprinter(cache).take_functions([function])
-    return CachedCalls(stage, name, fingerprint, _key(fingerprint))
+def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCalls:
+    """Describe the calls of a job's map. Raises ConfigError for a missing dependency."""
+
+    def describe() -> dict[int, CachedCalls]:
+        fingerprint = Fingerprinter(lookup.cache, lookup.names).take_functions([function])
+        return {stage: CachedCalls(stage, "map", fingerprint, _key(fingerprint))}
+
+    return _choose_names(describe, lookup)[stage]
 
 
-def describe_steps(
-    pipeline: PipelinePlan, cache: Cache, store: CacheStore
-) -> dict[int, CachedCalls]:
+def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
     """Describe the calls of a plan, by stage. Raises ConfigError for a missing dependency."""
-    fingerprinter = Fingerprinter(cache)
+    return _choose_names(partial(_describe_steps, pipeline, lookup), lookup)
+
+
+def _choose_names(
+    describe: Callable[[], dict[int, CachedCalls]], lookup: CacheLookup
+) -> dict[int, CachedCalls]:
+    described = describe()
+    chosen = [
+        lookup.names.choose([calls.code], calls.find_last_results(lookup.store, lookup.job_name))
+        for calls in described.values()
+    ]
+    return describe() if any(chosen) else described
+
+
+def _describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
+    cache, store = lookup.cache, lookup.store
+    fingerprinter = Fingerprinter(cache, lookup.names)
     described: dict[int, CachedCalls] = {}
     first_by_digest: dict[bytes, Fingerprint] = {}
     for number, stage in enumerate(pipeline.stages, 1):

@@ -16,6 +16,7 @@ from msgspec.structs import asdict, astuple, replace
 from map_reduce import reducers
 from map_reduce.client.cache.combiners import Combining, describe_combining
 from map_reduce.client.cache.feeds import with_part
+from map_reduce.client.cache.namesakes import Namesakes
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
@@ -48,9 +49,9 @@ class StageCode(NamedTuple):
     output: Fingerprint
 
 
-def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode]:
+def describe_stages(pipeline: plan.PipelinePlan, cache: Cache, names: Namesakes) -> list[StageCode]:
     """Return the code of each stage. Raises ConfigError for a missing dependency."""
-    fingerprint = Fingerprinter(cache).take
+    fingerprint = Fingerprinter(cache, names).take
     codes = []
     for stage in pipeline.stages:
         output = stage.output
@@ -72,8 +73,9 @@ def describe_stages(pipeline: plan.PipelinePlan, cache: Cache) -> list[StageCode
 class Fingerprinter:
     """Takes the fingerprints of one plan, in which the same functions can occur many times."""
 
-    def __init__(self, cache: Cache) -> None:
+    def __init__(self, cache: Cache, names: Namesakes) -> None:
         self._cache = cache
+        self._names = names
         self._version = cache.version
         self._declared = fingerprint_code({}, cache)
         self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
@@ -112,16 +114,16 @@ class Fingerprinter:
         else:
             code = fingerprint_code(roles, replace(self._cache, version=version), is_of_step=True)
             declared = Fingerprint(b"", {}, ())
+        code = self._names.apply(code)
         # A class or marker that no module has is named by its place, which other feeds have too.
         tokens = (
             (name if is_global_name(name) else f"{name} of {code.digest.hex()}", token)
             for name, token in code.tokens
         )
-        return Fingerprint(
-            code.digest + declared.digest,
-            {**code.parts, **declared.parts},
-            (*tokens, *declared.tokens),
-            code.ignored,
+        return code._replace(
+            digest=code.digest + declared.digest,
+            parts={**code.parts, **declared.parts},
+            tokens=(*tokens, *declared.tokens),
         )
 
 

@@ -68,16 +68,30 @@ def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCod
         )
 
 
+def sample_keys(keys: Sequence[str]) -> list[str]:
+    """Return enough of a run's keys to see later whether it has stored anything."""
+    return sorted({*keys[:KEYS_AT_EACH_END], *keys[-KEYS_AT_EACH_END:]})
+
+
 def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -> str:
     """Say how the code differs from the one that has made the stored results; "" if it does not."""
-    parts = code.fingerprint.ignored
-    if not parts or not code.keys:
+    exact, name = code.fingerprint.ignored, code.fingerprint.name
+    if not exact or not code.keys:
         return ""
+    parts = exact if name is None else name.code
     key = derive_key(ENTRY_FORMAT, _NAME, code.fingerprint.digest, code.kind)
+    if name is not None and code.fingerprint.is_taken_over:  # the user has accepted the changes
+        key = derive_key(key, name.digest)
     note = load_note(store, key, _Note)
     if note is not None and store.find(note.keys):
-        return describe_change(note.parts, parts)
-    keys = {*code.keys[:KEYS_AT_EACH_END], *code.keys[-KEYS_AT_EACH_END:]}
+        # In a note of 0.4.0, the values of secrets count.
+        noted = {
+            n: parts.get(n, one) if one == exact.get(n) else one for n, one in note.parts.items()
+        }
+        if noted != note.parts:
+            save_note(store, owner, key, _NAME, _Note(noted, note.keys))
+        return describe_change(noted, parts)
+    keys = set(sample_keys(code.keys))
     # Only calls add results under a key that has some.
     if code.kind == "calls" or keys - store.find(keys).keys():
         save_note(store, owner, key, _NAME, _Note(dict(parts), sorted(keys)))

@@ -52,5 +52,6 @@ def describe_combining(reduce: Any, combine: Any, cache: Cache, sort_values: Any
     if is_ready_made:  # the shell's checks change no value
         combiner = getattr(combiner, "unchecked", combiner)
     fingerprint = fingerprint_code({"combine": combiner}, Cache(version=cache.version))
+    fingerprint = fingerprint._replace(name=None)  # it names entries, and has no keys of its own
     tag = fingerprint.digest[:TAG_BYTES].hex()
     return Combining((tag, "", *sums) if is_ready_made else (tag,), fingerprint)

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
 from map_reduce.client.cache.feeds import CachedFeed, with_part
-from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.cache.lookup import CacheLookup, CacheUse
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.inputs.stable.contents import digest_values, format_for_keys
@@ -23,15 +24,17 @@ from map_reduce.session.cluster import Session
 
 def open_lookup(session: Session, job: Job) -> CacheLookup:
     """Return the cache for a job. Raises ConfigError if the session has none."""
-    return CacheLookup(session.cache, job.name, job.options.skip is not None)
+    return CacheLookup(session.cache, job.name, job.options)
 
 
-def describe_feed(job: Job, sources: Sequence[object], split_input: SplitInput) -> CachedFeed:
-    """Return the only feed of a job with a cache. Raises ConfigError for a missing dependency."""
+def look_up_job(
+    lookup: CacheLookup, job: Job, sources: Sequence[object], split_input: SplitInput
+) -> CacheUse:
+    """Look up the only feed of a job with a cache. Raises ConfigError for a missing dependency."""
     cache = job.options.caching
     assert cache is not None
     functions = {"map": job.map, **({"sort": True} if job.sort else {})}
-    feed = CachedFeed(
+    exact = CachedFeed(
         stage=0,
         input=0,
         fingerprint=fingerprint_code(functions, cache),
@@ -40,7 +43,17 @@ def describe_feed(job: Job, sources: Sequence[object], split_input: SplitInput) 
         combining=describe_combining(job.reduce, job.combine, cache, job.sort_values),
         reading=digest_formats(sources),
     )
-    return feed if job.options.seed is None else _with_seed(feed, job, sources, split_input.ends)
+
+    def describe() -> CachedFeed:
+        feed = exact._replace(fingerprint=lookup.names.apply(exact.fingerprint))
+        return (
+            feed if job.options.seed is None else _with_seed(feed, job, sources, split_input.ends)
+        )
+
+    if cache.version is not None:
+        keys = [*filter(None, describe().list_keys())]
+        lookup.names.choose([CachedCode(exact.fingerprint, keys, "splits")])
+    return lookup.look_up([describe()])
 
 
 def _with_seed(
@@ -77,5 +90,5 @@ def split_without_storing(session: Session, sources: Sequence[AnyInput], slots: 
 def forecast_reuse(session: Session, job: Job, sources: Sequence[AnyInput], slots: int) -> str:
     """Say what a job would reuse if it ran now."""
     lookup = open_lookup(session, job)
-    feed = describe_feed(job, sources, split_without_storing(session, sources, slots))
-    return lookup.look_up([feed]).summary(is_forecast=True)
+    split_input = split_without_storing(session, sources, slots)
+    return look_up_job(lookup, job, sources, split_input).summary(is_forecast=True)

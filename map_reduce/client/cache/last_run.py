@@ -16,7 +16,7 @@ import msgspec
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.errors import ConfigError
-from map_reduce.messages import derive_key
+from map_reduce.messages import CacheEntry, derive_key
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal, reveal
@@ -62,12 +62,17 @@ def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRu
 
 def load_note(store: CacheStore, key: str, kind: type[Note]) -> Note | None:
     """Return what :func:`save_note` has stored under a key; None if it is gone or unreadable."""
-    for entry in store.find([key]).get(key, ()):
-        try:
-            if (data := store.read(entry)) is not None:
-                return msgpack_decoder(kind).decode(reveal(data))
-        except (ConfigError, *NOT_DECODABLE) as error:
-            log.info("the note %s about an earlier run cannot be read: %s", key, error)
+    entries = store.find([key]).get(key)
+    return read_note(store, entries[0], kind) if entries else None
+
+
+def read_note(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | None:
+    """Return the note in an entry; None if it is gone or unreadable."""
+    try:
+        if (data := store.read(entry)) is not None:
+            return msgpack_decoder(kind).decode(reveal(data))
+    except (ConfigError, *NOT_DECODABLE) as error:
+        log.info("the note %s about an earlier run cannot be read: %s", entry.key, error)
     return None
 
 

@@ -15,7 +15,9 @@ from map_reduce.client.cache.feeds import (
     is_complete,
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
+from map_reduce.client.cache.namesakes import Namesakes
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
+from map_reduce.job import Options
 from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
 from map_reduce.messages.entry_names import OutputName
@@ -94,16 +96,15 @@ class CacheUse(NamedTuple):
 
 
 class CacheLookup:
-    """The cache, as one job sees it.
+    """The cache, as one job sees it."""
 
-    Args:
-        skips: whether the job can leave out bad records.
-    """
-
-    def __init__(self, store: CacheStore, job_name: str, skips: bool) -> None:
-        self._store = store
-        self._job_name = job_name
-        self._skips = skips
+    def __init__(self, store: CacheStore, job_name: str, options: Options) -> None:
+        assert options.caching is not None
+        self.cache = options.caching
+        self.names = Namesakes(store, options.caching)
+        self.store = store
+        self.job_name = job_name
+        self._skips = options.skip is not None
 
     def look_up(self, feeds: Sequence[CachedFeed]) -> CacheUse:
         return CacheUse(tuple(map(self._look_up_feed, feeds)))
@@ -111,16 +112,17 @@ class CacheLookup:
     def note_run(self, use: CacheUse, job_id: str, others: Iterable[CachedCode] = ()) -> None:
         """Warn of the code of the feeds and of the ``others``. Remember the feeds, so that the next
         run can say what has changed."""
-        owner = EntryOwner(job_id, self._job_name)
-        codes = (code for found in use.feeds for code in found.list_code())
-        warn_of_code(self._store, owner, (*codes, *others))
+        owner = EntryOwner(job_id, self.job_name)
+        codes = [*(code for found in use.feeds for code in found.list_code()), *others]
+        self.names.note_run(owner, codes)
+        warn_of_code(self.store, owner, codes)
         for found in use.feeds:
             if found.run != found.last_run:
-                save_run(self._store, owner, found.feed, found.run)
+                save_run(self.store, owner, found.feed, found.run)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()
-        entries = self._store.find(set(filter(None, keys)))
+        entries = self.store.find(set(filter(None, keys)))
         splits: list[CachedSplit | None] = []
         obstacles = {}
         for content, key in zip(feed.contents, keys, strict=True):
@@ -135,5 +137,5 @@ class CacheLookup:
                     own, content.place, feed.combining, skips=self._skips
                 )
         cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)
-        last_run = load_last_run(self._store, self._job_name, feed)
+        last_run = load_last_run(self.store, self.job_name, feed)
         return FoundFeed(feed, cached, FeedRun.of(feed), last_run, obstacles)

@@ -72,17 +72,16 @@ class PipelineCache:
         options: Options,
         job_name: str,
     ) -> None:
-        assert options.caching is not None
         self._session = session
         self._plan = pipeline
         self._inputs = inputs
         self._names = names
         self._skip = options.skip
-        self._lookup = CacheLookup(session.cache, job_name, options.skip is not None)
+        self._lookup = CacheLookup(session.cache, job_name, options)
         self._store = StageStore(session.cache)
-        self._codes = describe_stages(pipeline, options.caching)
         self._job_name = job_name
-        self._calls = describe_steps(pipeline, options.caching, session.cache)
+        self._calls = describe_steps(pipeline, self._lookup)
+        self._codes = describe_stages(pipeline, self._lookup.cache, self._lookup.names)
 
     def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
         """Yield the stages, those with managed calls with the key for their results."""
@@ -100,7 +99,9 @@ class PipelineCache:
         put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
         """Return the plan for a job, and store the blocks that it reuses. Raises ClusterError."""
-        sources, tokens = _by_source(split_input), self._tokens(split_input)
+        sources = _by_source(split_input)
+        self._choose_names(sources)
+        tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # by edition
         with_output: set[str] = set()
 
@@ -136,6 +137,7 @@ class PipelineCache:
     def forecast(self, slots: int) -> list[str]:
         """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
         sources = _by_source(split_without_storing(self._session, self._inputs, slots))
+        self._choose_names(sources)
         lineage = self._choose_stages(sources, lambda stage, is_needed: True)
         sentences = _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
         sentences += (
@@ -145,6 +147,18 @@ class PipelineCache:
             if calls.stage not in lineage.reused
         )
         return sentences or [NOTHING_REUSED]
+
+    def _choose_names(self, sources: Sequence[SourceSplits]) -> None:
+        """Let the steps without calls find their results under earlier names, too."""
+        cache, names = self._lookup.cache, self._lookup.names
+        if cache.version is None:
+            return
+        lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip)
+        codes = (
+            code for feed in self._look_up(lineage, sources) for code in feed.found.list_code()
+        )
+        if names.choose((*codes, *self._list_code(lineage))):
+            self._codes = describe_stages(self._plan, cache, names)
 
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
         """Yield the code of the calls, and of the stages that are stored as a whole."""

@@ -7,14 +7,15 @@ looks for each answer as a run does, and counts the record if there is none.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planner import Planned
-from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
+from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.calls.function import ITEMS, MISSING_ITEMS
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
@@ -58,18 +59,23 @@ class StepEstimate(NamedTuple):
 
 
 class Estimate(tuple[StepEstimate, ...]):
-    """An entry for each step with calls, in the order of the steps. It prints a line for each."""
+    """An entry for each step with calls, in the order of the steps. It prints a line for each.
 
-    __slots__ = ()
+    Attributes:
+        warnings: say which stored answers the steps could take over. They are printed too.
+    """
+
+    warnings: Sequence[str] = ()
 
     def __repr__(self) -> str:
-        return "\n".join(map(str, self)) or (
+        return "\n".join((*map(str, self), *self.warnings)) or (
             "no step has calls; give one an argument such as concurrency, rate or dedupe"
         )
 
 
 def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -> Estimate:
     """Run what comes before each stage of calls, if that needs no call. Raises as a run does."""
+    warnings = _offer_stored_answers(runner, planned, options)
     stages = dict(enumerate(planned.plan.stages, 1))
     needs: dict[int, set[int]] = {}
     limited: set[int] = set()
@@ -100,7 +106,23 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
         found[number] = StepEstimate(
             name, items, different, cached, calls, duration_s, is_limited=number in limited
         )
-    return Estimate(found.values())
+    estimate = Estimate(found.values())
+    estimate.warnings = warnings
+    return estimate
+
+
+def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Options) -> list[str]:
+    """Warn as the real run would, which has all steps and another name than the dry ones."""
+    if options.caching is None:
+        return []
+    from map_reduce.client.cache.calls import describe_steps
+    from map_reduce.client.cache.lookup import CacheLookup
+
+    runner.session.check_usable()
+    name = name_plan(planned.plan, cast("PipelineSource", planned.sources[0]).name)
+    lookup = CacheLookup(runner.session.cache, name, options)
+    describe_steps(planned.plan, lookup)
+    return lookup.names.offer()
 
 
 def has_earlier_calls(last: steps.Step) -> bool:

@@ -24,6 +24,7 @@ from map_reduce.shipping.functions import functions_of, mark_sums, pickle_functi
 
 if TYPE_CHECKING:
     from map_reduce.client.cache import calls as cached_calls
+    from map_reduce.client.cache.lookup import CacheLookup
     from map_reduce.execution.seeding import SeededMap
 
 
@@ -53,12 +54,14 @@ def submit_in_stages(
         CallLimits(policy.concurrency, policy.rate_per_s, calls_max=policy.calls_max),
         None,
     )
-    if (cache := job.options.caching) is not None:
+    if job.options.caching is not None:
         from map_reduce.client.cache import calls as cached_calls
+        from map_reduce.client.cache.jobs import open_lookup
 
-        calls = cached_calls.describe_calls(CALL_STAGE, "map", job.map, cache)
+        lookup = open_lookup(session, job)
+        calls = cached_calls.describe_calls(CALL_STAGE, job.map, lookup)
         limits = replace(limits, cache_key=calls.key)
-        plan_cache = partial(_plan_cache, session, job.name, calls)
+        plan_cache = partial(_plan_cache, lookup, calls)
     samples = (CALL_STAGE,) if job.sort else ()
     stages = (
         Stage(
@@ -81,19 +84,15 @@ def submit_in_stages(
 
 
 def _plan_cache(
-    session: Session,
-    job_name: str,
+    lookup: CacheLookup,
     calls: cached_calls.CachedCalls,
     split_input: SplitInput,
     job_id: str,
     *stores: object,
 ) -> CachePlan:
     """Only the results of the calls are cached: the other stages run none of the user's map."""
-    from map_reduce.cache.store import EntryOwner
-    from map_reduce.client.cache.code_warnings import warn_of_code
-
-    warn_of_code(session.cache, EntryOwner(job_id, job_name), [calls.code])
+    lookup.note_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
-    change = calls.describe_change(session.cache, job_name)
-    calls.note_run(session.cache, job_name, job_id)
+    change = calls.describe_change(lookup.store, lookup.job_name)
+    calls.note_run(lookup.store, lookup.job_name, job_id)
     return CachePlan((), tuple(sorted({*tokens, *calls.fingerprint.tokens})), change)

@@ -1,0 +1,229 @@
+"""Finds the results that functions with a version have stored under an earlier name.
+
+The keys of entries have the digest of a name, with its place, its bound values and its secrets
+(``fingerprints/names.py``). Each name that runs leaves a *member*, a note under the key of its
+family. The note's own name has no secret in it, and it says which digest the results have::
+
+    family of `ask`, version 1 ─┬─ ask(model="small", key=…) in /draft ──▶ digest A
+                                ├─ ask(model="small", key=…) in /final ──▶ digest A, taken over
+                                └─ ask(model="large", key=…) in /final ──▶ digest B
+
+A run uses the first of these digests:
+
+1. the one that the user has taken over, now or earlier;
+2. the name's exact one, if it has entries, so an unchanged script needs no note;
+3. that of the name's member, which an earlier secret has made;
+4. the exact one. If another member has results, a warning offers them.
+
+The code in an offer stands for both names, so it has no effect on any other step or later change.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.client.cache.code_warnings import CachedCode, sample_keys
+from map_reduce.client.cache.feeds import ENTRY_FORMAT
+from map_reduce.client.cache.last_run import encode_name, read_note, save_note
+from map_reduce.fingerprints import Fingerprint, Name, describe_change
+from map_reduce.fingerprints.walk import ROLE_PART
+from map_reduce.job import Cache
+from map_reduce.messages import derive_key
+from map_reduce.util.redaction import redact
+from map_reduce.util.user_warnings import warn
+
+OFFERS_MAX = 3
+
+DIFFERENCES_MAX = 10
+
+CODE_DIGITS = 10
+
+_UNKNOWN_CHANGE = "its file, a bound value such as a key, or the code of a lambda has changed"
+
+
+class Namesake(msgspec.Struct, frozen=True, array_like=True):
+    """A member of a family. The order of these fields is a format.
+
+    Attributes:
+        digest: stands for it in the keys of its results.
+        keys: some of those keys, which show whether it has results.
+        places, values, code: as in its ``Name``, to tell people what differs. If a release
+            without members has stored the results, only a changed place is known, without its path.
+    """
+
+    digest: bytes
+    keys: list[str]
+    places: dict[str, bytes] = {}
+    values: dict[str, bytes] = {}
+    code: dict[str, bytes] = {}
+    is_taken_over: bool = False
+
+
+class _Choice(NamedTuple):
+    """The digest that a name uses, its stored member, and the others whose results it can take."""
+
+    name: Name
+    digest: bytes
+    is_taken_over: bool
+    member: Namesake | None
+    others: Sequence[Namesake] = ()
+
+
+class Namesakes:
+    """Chooses the digests for the names of one run."""
+
+    def __init__(self, store: CacheStore, cache: Cache) -> None:
+        self._store = store
+        self._accepted = frozenset(cache.take_over)
+        self._choices: dict[bytes, _Choice] = {}  # by exact digests
+
+    def choose(self, codes: Iterable[CachedCode], unlisted: Iterable[Namesake] = ()) -> bool:
+        """Choose for the new names in some code. Returns whether one of them does not use its exact
+        digest; fingerprints must then be taken again.
+
+        Args:
+            unlisted: results of a release that has stored no members. It is read if needed.
+        """
+        new = [pair for pair in _list_names(codes) if pair[0].exact not in self._choices]
+        for name, keys in new:
+            self._choices[name.exact] = self._choose(name, keys, unlisted)
+        return any(self._choices[name.exact].digest != name.exact for name, _ in new)
+
+    def apply(self, fingerprint: Fingerprint) -> Fingerprint:
+        """Return a fingerprint from ``fingerprint_code`` with the digest that was chosen for it."""
+        if (choice := self._choices.get(fingerprint.digest)) is None:
+            return fingerprint
+        return fingerprint._replace(digest=choice.digest, is_taken_over=choice.is_taken_over)
+
+    def offer(self) -> list[str]:
+        """Warn of the results that this run could take over. Returns the warnings."""
+        in_use = {choice.digest for choice in self._choices.values()}
+        texts = []
+        for choice in self._choices.values():
+            if others := [other for other in choice.others if other.digest not in in_use]:
+                texts.append(_describe_offer(choice.name, others))
+                warn(texts[-1], subject=f"earlier results for {choice.name.digest.hex()}")
+        return texts
+
+    def note_run(self, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
+        """Store the members for the code of a run, and make the offers."""
+        for name, keys in _list_names(codes):
+            if (choice := self._choices.get(name.exact)) is None:
+                continue
+            for other in choice.others:
+                if not other.code:  # only the job's last run shows it, and that is replaced now
+                    self._save(owner, name, other.digest, other)
+            stored = choice.member
+            is_replaced = choice.is_taken_over and (stored and stored.digest) != choice.digest
+            if is_replaced or not self._has_results(stored):
+                member = _describe(name, choice.digest, sample_keys(keys))
+                member = replace(member, is_taken_over=choice.is_taken_over)
+                self._save(owner, name, name.digest, member)
+        self.offer()
+
+    def _choose(self, name: Name, keys: list[str], unlisted: Iterable[Namesake]) -> _Choice:
+        family = _family_key(name)
+        entries = {entry.name: entry for entry in self._store.find([family]).get(family, ())}
+        entry = entries.pop(name.digest.hex(), None)
+        own = None if entry is None else read_note(self._store, entry, Namesake)
+
+        @functools.cache
+        def list_others() -> list[Namesake]:
+            notes = (read_note(self._store, entry, Namesake) for entry in entries.values())
+            listed = [*filter(None, notes)]
+            digests = {member.digest for member in listed}
+            listed += (member for member in unlisted if member.digest not in digests)
+            return [*filter(self._has_results, listed)]
+
+        for other in list_others() if self._accepted else ():
+            if _make_code(name, other) in self._accepted:
+                return _Choice(name, other.digest, True, own)
+        if own is not None and own.is_taken_over:
+            return _Choice(name, own.digest, True, own)
+        if self._store.find(set(keys)):
+            return _Choice(name, name.exact, False, own)
+        if own is not None and self._has_results(own):
+            return _Choice(name, own.digest, False, own)
+        others = [other for other in list_others() if other.digest != name.exact]
+        return _Choice(name, name.exact, False, own, others)
+
+    def _has_results(self, member: Namesake | None) -> bool:
+        return member is not None and bool(self._store.find(member.keys))
+
+    def _save(self, owner: EntryOwner, name: Name, digest: bytes, member: Namesake) -> None:
+        save_note(self._store, owner, _family_key(name), digest.hex(), member)
+
+
+def _list_names(codes: Iterable[CachedCode]) -> list[tuple[Name, list[str]]]:
+    """Return each name in some code, with the keys of its results."""
+    names: dict[bytes, Name] = {}
+    keys: defaultdict[bytes, list[str]] = defaultdict(list)
+    for code in codes:
+        if (name := code.fingerprint.name) is not None and code.keys:
+            names[name.exact] = name
+            keys[name.exact] += code.keys
+    return [(name, keys[exact]) for exact, name in names.items()]
+
+
+def _family_key(name: Name) -> str:
+    return derive_key(ENTRY_FORMAT, "family", name.family)
+
+
+def _make_code(name: Name, other: Namesake) -> str:
+    return derive_key(name.digest, other.digest)[:CODE_DIGITS]
+
+
+def _describe(name: Name, digest: bytes, keys: list[str]) -> Namesake:
+    places = {label: encode_name(path) for label, path in name.places.items()}
+    return Namesake(digest, keys, places, name.digest_values(), dict(name.code))
+
+
+def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
+    """Name the members that differ least."""
+    own = _describe(name, name.exact, [])
+    differences: dict[str, list[str]] = {}
+    pairs = ((_list_differences(other, own), _make_code(name, other)) for other in others)
+    for found, code in sorted(pairs, key=lambda pair: len(pair[0]) or math.inf):
+        differences.setdefault(code, found)  # several names can have the same results
+    offers = " ".join(
+        f"Since {'they' if number == 0 else 'others'} were stored, "
+        f"{'; '.join(differences[code]) or _UNKNOWN_CHANGE}. If they are still right, pass "
+        f'options=Options(cache=Cache(take_over="{code}")) in one run.'
+        for number, code in enumerate([*differences][:OFFERS_MAX])
+    )
+    return redact(
+        f"the cache has answers of {name.title} with this version, but this run does not use them, "
+        f"and makes all calls again. {offers} If you want new answers, let it run, or change the "
+        "version"
+    )
+
+
+def _list_differences(before: Namesake, now: Namesake) -> list[str]:
+    found = [
+        f"{label} has changed" + (f" from {path.decode(errors='replace')}" if path else "")
+        for label, path in before.places.items()
+        if now.places.get(label) != path
+    ]
+    if not before.code:
+        return found
+    labels = {**before.values, **now.values}
+    found += (
+        f"{label} has changed"
+        for label in labels
+        if before.values.get(label) != now.values.get(label)
+    )
+    edit = describe_change(*(_without_roles(member.code) for member in (before, now)))
+    return [*(found[:DIFFERENCES_MAX] or [_UNKNOWN_CHANGE]), *filter(None, [edit])]
+
+
+def _without_roles(parts: dict[str, bytes]) -> dict[str, bytes]:
+    """The parts for roles only repeat that bound values differ."""
+    return {name: part for name, part in parts.items() if not name.startswith(ROLE_PART)}

@@ -1,0 +1,138 @@
+"""Describes the name of functions whose code a version stands for.
+
+A name has the functions' own names, their place, and the values that are bound to them: the
+arguments of a ``partial``, the variables of a closure, the attributes of an object. Names that
+differ only in their places and values are a *family*.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import types
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from map_reduce.fingerprints.plain import digest_literal
+from map_reduce.fingerprints.walk import NameWalk, read_cells
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY
+from map_reduce.util.environment import known_secrets
+
+FOLDER_PART = "the project's folder"
+
+WRAPPERS_MAX = 8
+"""So many wrappers of this library are searched for the user's function."""
+
+
+class Name(NamedTuple):
+    """The name of some functions, and their version.
+
+    Attributes:
+        exact: the digest of their fingerprint, in which the values of secrets count.
+        digest: the same without those values.
+        title: the functions' own names, for people.
+        places: the folder and the files that belong to the name, by descriptions for people.
+        values: the bound values, by descriptions for people.
+        code: the parts that the version stands for, without the values of secrets.
+    """
+
+    exact: bytes
+    digest: bytes
+    family: bytes
+    title: str
+    places: Mapping[str, str]
+    values: Mapping[str, Any]
+    code: Mapping[str, bytes]
+
+    def digest_values(self) -> dict[str, bytes]:
+        return {label: _digest_value(value) for label, value in self.values.items()}
+
+
+def name_functions(
+    functions: Mapping[str, Any],
+    digests: tuple[bytes, bytes],
+    common: bytes,
+    code: Mapping[str, bytes],
+    folder: str | None,
+) -> Name | None:
+    """Return the name; None for functions that any project can have, such as ``len``.
+
+    Args:
+        digests: the name's ``exact`` and ``digest``.
+        common: a digest of all else that the members of its family have in common.
+        folder: that of the project, if it is a part of the name.
+    """
+    places = {} if folder is None else {FOLDER_PART: folder}
+    values: dict[str, Any] = {}
+    titles, family = [], [common]
+    for role in sorted(functions):
+        definition, bound = _find_users_function(functions[role])
+        module, title = str(getattr(definition, "__module__", "builtins")), definition.__qualname__
+        if folder is None and module.partition(".")[0] in (THIS_LIBRARY, *sys.stdlib_module_names):
+            continue
+        titles.append(f"`{title}`")
+        values |= {f"{label} of `{title}`": value for label, value in bound.items()}
+        if title.endswith("<lambda>"):  # its code is all that it has of a name
+            family.append(_digest_value(getattr(definition, "__code__", None)))
+        file = getattr(sys.modules.get(module), "__file__", None)
+        if file and folder is not None:
+            places[f"the file of `{title}`"] = os.path.relpath(os.path.realpath(file), folder)
+        elif file and module in MAIN_NAMES:
+            places["the script"] = os.path.basename(file)
+    if not titles:
+        return None
+    return Name(
+        *digests, digest_literal((titles, family)), " and ".join(titles), places, values, code
+    )
+
+
+def _digest_value(value: Any) -> bytes:
+    walk = NameWalk(secrets=known_secrets())
+    walk.add_part("a value", value)
+    return digest_literal(sorted(walk.finish().items()))
+
+
+def _find_users_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any]]:
+    """Return what :func:`_take_apart` does, but look into the wrappers of this library."""
+    definition, values = _take_apart(value)
+    if _is_of_library(definition) and depth < WRAPPERS_MAX:
+        for inner in filter(callable, values.values()):
+            found = _find_users_function(inner, depth + 1)
+            if not _is_of_library(found[0]):
+                return found
+    return definition, values
+
+
+def _is_of_library(definition: Any) -> bool:
+    return str(getattr(definition, "__module__", "")).partition(".")[0] == THIS_LIBRARY
+
+
+def _take_apart(value: Any) -> tuple[Any, dict[str, Any]]:
+    """Return the function or class that gives a callable its name, and the values bound to it."""
+    kind: Any = type(value)
+    if issubclass(kind, functools.partial):
+        definition, values = _take_apart(value.func)
+        values |= {f"argument {number}": one for number, one in enumerate(value.args, 1)}
+        return definition, values | _label("argument", value.keywords)
+    if kind is types.MethodType:
+        return _take_apart(value.__func__)[0], _list_attributes(value.__self__)
+    if kind is types.FunctionType:
+        return value, _label("variable", read_cells(value))
+    if issubclass(kind, type | types.BuiltinFunctionType | functools._lru_cache_wrapper):
+        return (value if hasattr(value, "__qualname__") else kind), {}
+    return kind, _list_attributes(value)
+
+
+def _list_attributes(value: Any) -> dict[str, Any]:
+    if issubclass(type(value), msgspec.Struct):
+        return _label("attribute", msgspec.structs.asdict(value))
+    if issubclass(type(value), type):
+        return {}
+    return _label("attribute", vars(value) if type(value).__dictoffset__ else {})
+
+
+def _label(kind: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    return {f"the {kind} `{name}`": value for name, value in values.items()}

@@ -1,0 +1,60 @@
+"""The answers of a release outlast a new key, and can be taken over after a move."""
+
+import re
+
+import pytest
+from releases import FOURTH, THIRD, Versions
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+SCRIPT = """
+import functools, os, sys, warnings
+from map_reduce import Cache, Options, ServerInterface
+
+def ask(text, key, model, cache=None):
+    with open("calls.log", "a") as log:
+        print(text, file=log)
+    return model
+
+def run(key, model, way):
+    os.environ["SERVICE_API_KEY"] = key
+    function = functools.partial(ask, key=key, model=model, cache=Cache(values=1))
+    cache = {"take_over": os.environ["CODE"]} if "CODE" in os.environ else {}
+    if way != "step":
+        cache["version"] = way
+    step = {"step": {"version": "1"}, "calls": {"retry": 2}, "plain": {}}[way]
+    items = server.read(["a"], options=Options(cache=Cache(**cache)))
+    assert items.map(function, **step).collect() == [model]
+
+open("calls.log", "w").close()
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    with warnings.catch_warnings(record=True) as said:
+        for arguments in sys.argv[1:]:
+            run(*arguments.split())
+print(len(open("calls.log").readlines()), *(warning.message for warning in said))
+"""
+
+
+@pytest.mark.parametrize(
+    ("release", "ways"), [(THIRD, ["calls", "plain"]), (FOURTH, ["step", "calls", "plain"])]
+)
+def test_answers_are_found_with_their_keys_and_then_with_a_new_one(tmp_path, release, ways):
+    versions = Versions(tmp_path)
+    uses = "first-key-0123 small", "first-key-0123 large", "second-key-0123 small"
+    stored = [f"{use} {way}" for way in ways for use in uses]
+    assert versions.script(release, SCRIPT, *stored).split()[0] == str(len(stored))
+    new = [f"third-key-0123 {model} {way}" for way in ways for model in ("small", "large")]
+    assert versions.script(None, SCRIPT, *stored, *new) == "0"
+    files = [path for path in (tmp_path / "cache").rglob("*") if path.is_file()]
+    assert files
+    assert not [path for path in files if b"-key-0123" in path.read_bytes()]
+
+
+def test_answers_are_offered_if_the_move_comes_with_the_upgrade(tmp_path, monkeypatch):
+    versions, use = Versions(tmp_path), "first-key-0123 small step"
+    assert versions.script(FOURTH, SCRIPT, use) == "1"
+    versions.home = versions.home.rename(tmp_path / "moved")
+    error = versions.run(None, "-W", "error::UserWarning", "script.py", use, status=1)
+    assert "the project's folder has changed" in error
+    monkeypatch.setenv("CODE", re.search(r'take_over="(\w+)"', error)[1])
+    assert versions.run(None, "script.py", use).strip() == "0"

@@ -1,0 +1,169 @@
+"""A new secret costs no call. After other changes to a name, a warning offers the old answers."""
+
+import re
+import uuid
+import warnings
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from map_reduce import Cache, Options, reducers
+from map_reduce.errors import CallLimitError, ConfigError, MapReduceWarning
+from map_reduce.fingerprints import fingerprint, fingerprint_code
+
+CACHE = Options(cache=True)
+KEYS = "first-key-0123456789", "another-key-9876543210"
+
+
+def ask(*items, log, **settings):
+    with open(log, "a") as file:
+        file.write("ask\n")
+    return [(settings.get("model", "small"), 1)]
+
+
+class Client:
+    def __init__(self, log, **settings):
+        self.log = log
+        vars(self).update(settings)
+
+    def __call__(self, *items):
+        return ask(*items, **vars(self))
+
+
+def enclose(log, key):
+    def ask_with_key(*items):
+        return ask(*items, log=log, key=key)
+
+    return ask_with_key
+
+
+@pytest.fixture
+def version():
+    return uuid.uuid4().hex
+
+
+@contextmanager
+def noted_warnings():
+    texts = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield texts
+    texts += (str(one.message) for one in caught if one.category is MapReduceWarning)
+
+
+def find_code(text):
+    return re.search(r'take_over="(\w+)"', text)[1]
+
+
+@pytest.fixture(params=["map", "map_batches", "server.map", "plain step", "job", "job with calls"])
+def run(request, server, version):
+    """Runs a function for one item, in one of the ways in which it can have a version."""
+
+    def run(function, take_over=()):
+        way, options = request.param, Options(cache=Cache(take_over=take_over))
+        if way == "server.map":
+            return [*server.map(function, "a", "b", options=options, version=version)]
+        if way.startswith("map"):
+            items = server.read(["a"], options=options)
+            return getattr(items, way)(function, version=version).sort().collect()
+        cache = Cache(version=version, take_over=take_over)
+        options = Options(cache=cache, retry=2 if way == "job with calls" else None)
+        if way == "plain step":
+            return server.read(["a"], options=options).map(function).sort().collect()
+        return server.startup(["a"], function, reducers.first, options=options).result()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "bind",
+    [
+        lambda key: partial(ask, key),
+        lambda key: partial(ask, headers={"Authorization": f"Bearer {key}".encode()}),
+        lambda key: Client("log", key=key, **dict.fromkeys("abcdefghijklmnopq")),
+        lambda key: Client("log", key=key).__call__,
+        lambda key: enclose("log", key),
+        lambda key: lambda item, key=key: item,
+    ],
+    ids=["positional", "in a header", "large object", "method", "closure", "default"],
+)
+def test_a_secret_is_no_part_of_a_name(bind, monkeypatch):
+    def name(key, variable="SERVICE_API_KEY"):
+        with monkeypatch.context() as patch:
+            patch.setenv(variable, key)
+            found = fingerprint_code({"map": bind(key)}, Cache(version=1), is_of_step=True).name
+        return found.digest, found.code
+
+    assert name(KEYS[0]) == name(KEYS[1])
+    assert name(KEYS[0]) != name(KEYS[0], "OTHER_ACCOUNT_API_KEY")
+    assert name(KEYS[0], "MODEL") != name(KEYS[1], "MODEL")
+
+
+def test_of_a_secret_address_only_the_password_is_left_out(monkeypatch):
+    def name(address):
+        monkeypatch.setenv("DATABASE_URL", address)
+        return fingerprint_code({"map": partial(ask, address)}, Cache(version=1)).name.digest
+
+    assert name("pg://me:old@live/shop") == name("pg://me:new@live/shop")
+    assert name("pg://me:old@live/shop") != name("pg://me:old@test/shop")
+
+
+def test_a_new_key_costs_no_call_and_causes_no_warning(run, calls, monkeypatch):
+    with noted_warnings() as said:
+        for key in *KEYS, KEYS[0]:
+            monkeypatch.setenv("SERVICE_API_KEY", key)
+            run(partial(ask, log=calls.path, key=key))
+    assert (calls.count("ask"), said) == (1, [])
+
+
+def test_answers_are_offered_before_a_call_and_taken_over_for_one_change(run, calls):
+    first = run(Client(calls.path, timeout=10))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        with pytest.raises(MapReduceWarning, match="`timeout` of `Client` has changed") as offer:
+            run(Client(calls.path, timeout=20))
+    code = find_code(str(offer.value))
+    with noted_warnings() as said:
+        assert run(Client(calls.path, timeout=20), code) == first
+        assert run(Client(calls.path, timeout=20)) == first
+    assert (calls.count("ask"), said) == (1, [])
+    with noted_warnings() as said:
+        for _ in range(2):
+            assert run(Client(calls.path, timeout=20, model="large"), code) != first
+    assert calls.count("ask") == 2
+    assert len(said) == 1
+    assert "stored, the attribute `model` of `Client` has changed." in said[0]
+
+
+def test_after_a_move_the_estimate_and_a_partly_paid_run_lead_to_the_answers(
+    read, calls, version, monkeypatch
+):
+    def plan(folder, options=CACHE, **limits):
+        monkeypatch.setattr(fingerprint, "project_folder", lambda: folder)
+        items = read(["a", "b", "c"], options=options)
+        return items.map(partial(ask, log=calls.path), version=version, **limits)
+
+    plan("/draft").collect()
+    with noted_warnings() as said:
+        estimate = plan("/final").estimate()
+    assert [*estimate.warnings] == said
+    assert "the project's folder has changed from /draft" in str(estimate)
+    with pytest.warns(MapReduceWarning, match="/draft"), pytest.raises(CallLimitError):
+        plan("/final", calls_max=1).collect()
+    moved = plan("/final", Options(cache=Cache(take_over=find_code(said[0]))), calls_max=0)
+    assert len(moved.collect()) == 3
+
+
+def test_the_answers_of_another_step_in_the_run_are_not_offered(read, calls, version):
+    small, large = (partial(ask, log=calls.path, model=model) for model in ("small", "large"))
+    first = read(["a"], options=CACHE).map(small, version=version)
+    first.collect()
+    with noted_warnings() as said:
+        assert first.map(large, version=version).collect() == [[("large", 1)]]
+    assert said == []
+
+
+def test_a_code_is_checked():
+    with pytest.raises(ConfigError, match="give the code that the warning"):
+        Cache(take_over="../draft")
