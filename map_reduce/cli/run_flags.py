@@ -248,6 +248,13 @@ def _add_cache(add: Any) -> None:
         help="use the cache, and ignore edits to the functions until V changes",
     )
     add(
+        "--take-over",
+        dest="cache_take_over",
+        action="append",
+        metavar="CODE",
+        help="use the stored results that a warning has offered with this code",
+    )
+    add(
         "--depends-on",
         action="append",
         metavar="FILE",

@@ -196,7 +196,7 @@ def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
     offers = " ".join(
         f"Since {'they' if number == 0 else 'others'} were stored, "
         f"{'; '.join(differences[code]) or _UNKNOWN_CHANGE}. If they are still right, pass "
-        f'options=Options(cache=Cache(take_over="{code}")) in one run.'
+        f'options=Options(cache=Cache(take_over="{code}")) in one run, or --take-over in the shell.'
         for number, code in enumerate([*differences][:OFFERS_MAX])
     )
     return redact(
