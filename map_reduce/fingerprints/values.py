@@ -9,6 +9,7 @@ import io
 import itertools
 import os
 import pickle
+import re
 import struct
 import sys
 import threading
@@ -28,7 +29,7 @@ from map_reduce.pickling.special_types import reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.util.bytecode import read_code
 from map_reduce.util.environment import Secrets
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact, redact_address, split_address
 from map_reduce.util.secret_values import find_secrets, hide
 
 BATCH_ENTRIES = 1000
@@ -119,8 +120,7 @@ class ValueDigester:
         return digest
 
     def without_secrets(self, value: Any) -> Any:
-        """Return a text or bytes with the names of variables in place of their secrets. Of an
-        address, the place still counts: another database gives other answers."""
+        """Return a text or bytes with the names of variables in place of their secrets."""
         if type(value) is bytes:
             found = find_secrets(value, self._secrets)
         elif type(value) is str:
@@ -129,10 +129,7 @@ class ValueDigester:
             return value
         if not found:
             return value
-        names = sorted(
-            (name, redact_address(secret.decode(errors="replace")) if b"://" in secret else "")
-            for name, secret in found
-        )
+        names = sorted((name, _describe_address(name, secret)) for name, secret in found)
         text = value if type(value) is str else value.decode("utf-8", "surrogateescape")
         hidden = ascii((hide(text, found), names))
         return hidden if type(value) is str else hidden.encode()
@@ -273,6 +270,19 @@ class ValueDigester:
         if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
             return kind, value.cls_var_name, value.func, value.info  # without the class's address
         return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill
+
+
+def _describe_address(variable: str, secret: bytes) -> tuple[str, ...]:
+    """Return all but the password of a secret that is an address, and nothing of any other secret.
+    Another database, user or schema gives other answers."""
+    text = secret.decode(errors="replace")
+    if "://" in text:
+        _, credentials, _, query = split_address(text)
+        user, has_password, _ = credentials.partition(":")  # a single name can be a token
+        return redact_address(text), user if has_password else "", redact(query)
+    if variable.upper() == "DATABASE_URL":  # such as "host=live user=me password=…"
+        return (re.sub(r"(?i)(password|pwd)=[^\s;]*", "", text),)
+    return ()
 
 
 def without_docstring(attributes: Mapping[str, Any]) -> dict[str, Any]:

@@ -100,13 +100,24 @@ def test_a_secret_is_no_part_of_a_name(bind, monkeypatch):
     assert name(KEYS[0], "MODEL") != name(KEYS[1], "MODEL")
 
 
-def test_of_a_secret_address_only_the_password_is_left_out(monkeypatch):
-    def name(address):
+@pytest.mark.parametrize(
+    "template",
+    [
+        "pg://me:{password}@{place}/shop",
+        "pg://{place}:{password}@host/shop",
+        "pg://host/shop?password={password}&schema={place}",
+        "https://{password}@host/shop?schema={place}",
+        "host={place} password={password} user=me",
+    ],
+)
+def test_of_a_secret_address_only_the_password_is_left_out(template, monkeypatch):
+    def name(place, password):
+        address = template.format(place=place, password=password)
         monkeypatch.setenv("DATABASE_URL", address)
         return fingerprint_code({"map": partial(ask, address)}, Cache(version=1)).name.digest
 
-    assert name("pg://me:old@live/shop") == name("pg://me:new@live/shop")
-    assert name("pg://me:old@live/shop") != name("pg://me:old@test/shop")
+    assert name("live", "old") == name("live", "new")
+    assert name("live", "old") != name("test", "old")
 
 
 def test_a_new_key_costs_no_call_and_causes_no_warning(run, calls, monkeypatch):

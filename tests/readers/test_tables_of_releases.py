@@ -112,6 +112,10 @@ PLAIN = {
         *[["Cid", "Bern", "new"], ["Dan", "Graz", ""], ["Eve", "Linz", ""]],
     ],
     "groups of rows": [["item", "kg"], ["nut", 1], ["pin", 2], [], ["bolt", "soon"], ["nail", 3]],
+    "groups of rows below months": [
+        *[["city", "2026-01", "2026-02"], ["Rome", 1, 2], ["Oslo", 3, 4], []],
+        *[["Bern", "closed", "closed"], ["Graz", 5, 6], ["Linz", 7, 8]],
+    ],
     "a summary below": [*TABLES["three columns"], [], ["what", "value", "unit"], ["sum", 9, "kg"]],
     "one column": [["remark"], *([f"very good {n}x"] for n in range(40)), ["a;b"], ["c;d"]],
 }

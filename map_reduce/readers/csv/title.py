@@ -79,6 +79,11 @@ class _Row(NamedTuple):
         return any(map(_YEAR.search, self.cells))
 
     @property
+    def figures(self) -> list[bool]:
+        """Which of its cells are figures."""
+        return [bool(_FIGURE.fullmatch(cell.strip())) for cell in self.cells]
+
+    @property
     def has_figure(self) -> bool:
         return any(_FIGURE.fullmatch(cell.strip()) for cell in self.cells)
 
@@ -190,6 +195,8 @@ def _find_names_below_preamble(rows: list[_Row]) -> Title:
 def _fits_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
     """Whether no row above the names can name the columns as well."""
     rivals = [row for row in above if not _is_narrower(row, names, below)]
+    if len(names.cells) > 2 and _most(row.figures == below[0].figures for row in rivals[1:]):
+        return False  # no settings, but the table's first rows
     return not rivals or (
         names.follows_gap
         and _stands_out(names, below)
