@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import itertools
 import os
 import re
 import shutil
@@ -244,12 +243,19 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
             yield folder
 
 
-@pytest.fixture(scope="session")
-def _numbers() -> Iterator[int]:
-    return itertools.count()
+def _keep_environment() -> None:
+    """Undo pytest's note of the current test. A node starts another fork server, and imports the
+    packages of jobs again, whenever the environment has changed."""
+    if "PYTEST_CURRENT_TEST" in os.environ:
+        os.environ["PYTEST_CURRENT_TEST"] = "a test"
 
 
-OWN_FIXTURES = ("own_surroundings", "_numbers", "module_leaves_nothing_behind")
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call() -> None:
+    _keep_environment()
+
+
+OWN_FIXTURES = ("own_surroundings", "module_leaves_nothing_behind")
 
 
 def _shared_for(item: pytest.Item) -> str:
@@ -336,13 +342,13 @@ also during a later test that does not use it."""
 
 
 @pytest.fixture(autouse=True)
-def leaves_nothing_behind(
-    request: pytest.FixtureRequest, own_surroundings: Path, _numbers: Iterator[int]
-) -> Iterator[None]:
-    """A cluster file of the test's own, no settings from outside, and the look after the test."""
+def leaves_nothing_behind(request: pytest.FixtureRequest, own_surroundings: Path) -> Iterator[None]:
+    """No cluster file and no settings from outside, and the look after the test."""
+    _keep_environment()
     with pytest.MonkeyPatch.context() as patch:
         _forget_settings(patch)
-        cluster_file = own_surroundings / f"cluster-{next(_numbers)}.json"
+        cluster_file = own_surroundings / "cluster-of-a-test.json"
+        cluster_file.unlink(missing_ok=True)
         patch.setenv("MAP_REDUCE_CLUSTER_FILE", str(cluster_file))
         if _shared_for(request.node) == "module":
             _sharing_modules.add(request.path)
