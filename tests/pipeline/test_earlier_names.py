@@ -120,12 +120,13 @@ def test_of_a_secret_address_only_the_password_is_left_out(template, monkeypatch
     assert name("live", "old") != name("test", "old")
 
 
-def test_a_new_key_costs_no_call_and_causes_no_warning(run, calls, monkeypatch):
+def test_a_new_key_costs_no_call_and_causes_one_warning(run, calls, monkeypatch):
     with noted_warnings() as said:
-        for key in *KEYS, KEYS[0]:
+        for key in *KEYS, KEYS[1], KEYS[0]:
             monkeypatch.setenv("SERVICE_API_KEY", key)
             run(partial(ask, log=calls.path, key=key))
-    assert (calls.count("ask"), said) == (1, [])
+    assert calls.count("ask") == 1
+    assert ["a secret variable has changed" in text for text in said] == [True]
 
 
 def test_answers_are_offered_before_a_call_and_taken_over_for_one_change(run, calls):

@@ -12,7 +12,7 @@ A run uses the first of these digests:
 
 1. the one that the user has taken over, now or earlier;
 2. the name's exact one, if it has entries, so an unchanged script needs no note;
-3. that of the name's member, which an earlier secret has made;
+3. that of the name's member, which an earlier secret has made, with one warning;
 4. the exact one. If another member has results, a warning offers them.
 
 The code in an offer stands for both names, so it has no effect on any other step or later change.
@@ -57,6 +57,7 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
         keys: some of those keys, which show whether it has results.
         places, values, code: as in its ``Name``, to tell people what differs. If a release
             without members has stored the results, only a changed place is known, without its path.
+        exact: the name's exact digest in its last run, which shows whether a secret has changed.
     """
 
     digest: bytes
@@ -65,6 +66,7 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
     values: dict[str, bytes] = {}
     code: dict[str, bytes] = {}
     is_taken_over: bool = False
+    exact: bytes = b""
 
 
 class _Choice(NamedTuple):
@@ -127,6 +129,9 @@ class Namesakes:
                 member = _describe(name, choice.digest, sample_keys(keys))
                 member = replace(member, is_taken_over=choice.is_taken_over)
                 self._save(owner, name, name.digest, member)
+            elif stored is not None and name.exact not in (choice.digest, stored.exact):
+                warn(_describe_new_secret(name), subject=f"new secret for {name.digest.hex()}")
+                self._save(owner, name, name.digest, replace(stored, exact=name.exact))
         self.offer()
 
     def _choose(self, name: Name, keys: list[str], unlisted: Iterable[Namesake]) -> _Choice:
@@ -183,7 +188,15 @@ def _make_code(name: Name, other: Namesake) -> str:
 
 def _describe(name: Name, digest: bytes, keys: list[str]) -> Namesake:
     places = {label: encode_name(path) for label, path in name.places.items()}
-    return Namesake(digest, keys, places, name.digest_values(), dict(name.code))
+    return Namesake(digest, keys, places, name.digest_values(), dict(name.code), exact=name.exact)
+
+
+def _describe_new_secret(name: Name) -> str:
+    return (
+        f"the value of a secret variable has changed since the answers of {name.title} were "
+        "stored, and this run uses them. That is right for a new API key. If the secret decides "
+        "the answers, as a salt does, change the version"
+    )
 
 
 def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:

@@ -29,6 +29,9 @@ from map_reduce.readers.text.lines import Lines, PieceAt, decode_leniently
 from map_reduce.readers.unique_names import name_columns, name_given_columns
 from map_reduce.util.user_warnings import warn
 
+DOUBTFUL_TITLE = "title or names"
+"""The subject of the warning that two rows can name the columns."""
+
 HEADER_LINES_MAX = 100
 
 
@@ -183,7 +186,7 @@ def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -
         f"the names of the columns in {path!r} are taken from {used}{left_out}. To confirm that, "
         f"pass Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
         f"{other} has the names, pass skip_lines={first + title.other_lines}",
-        subject="title or names",
+        subject=DOUBTFUL_TITLE,
     )
 
 

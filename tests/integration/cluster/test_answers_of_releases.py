@@ -44,7 +44,9 @@ def test_answers_are_found_with_their_keys_and_then_with_a_new_one(tmp_path, rel
     stored = [f"{use} {way}" for way in ways for use in uses]
     assert versions.script(release, SCRIPT, *stored).split()[0] == str(len(stored))
     new = [f"third-key-0123 {model} {way}" for way in ways for model in ("small", "large")]
-    assert versions.script(None, SCRIPT, *stored, *new) == "0"
+    said = versions.script(None, SCRIPT, *stored, *new)
+    assert said.startswith("0 the value of a secret variable has changed")
+    assert "take_over" not in said
     files = [path for path in (tmp_path / "cache").rglob("*") if path.is_file()]
     assert files
     assert not [path for path in files if b"-key-0123" in path.read_bytes()]

@@ -23,6 +23,7 @@ FILES = {
     "posts.jsonl": '{"user": {"id": 1}, "likes": 2}\n{"user": {"id": 1}, "likes": 3}\n',
     "visits.log": "/home 200 5\n/shop 404 1\n/home 200 7\n",
     "prices.csv": "Prices of 2026\n\ncity;price\nRome;1,50\nOslo;2,25\n",
+    "trace.csv": "Device,X1,\nPoints,2,\nGain,2,\n,,\nt,a,b\n1,2,3\n2,3,4\n",
     "array.json": '[{"id": 1}, {"id": 2}]',
     "numbers.txt": "1\ntwo\n3\n",
     "helper.py": """
@@ -49,7 +50,7 @@ def parse(line):
 }
 
 CACHED_RUNS = '''
-import contextlib, enum, functools, io, json, os, random, shlex, sys, warnings
+import contextlib, enum, functools, io, json, os, random, re, shlex, sys, warnings
 import helper
 import msgspec
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Retry, ServerInterface
@@ -204,7 +205,7 @@ def report(kind, cases):
     entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
     def list_entries():
         return {os.path.join(at, name) for at, _, names in os.walk(entries) for name in names
-                if "/keys/" in at}
+                if "/keys/" in at and not re.fullmatch("[0-9a-f]{32,}", name)}  # a name's note
     open(LOG, "w").close()
     before = list_entries()
     for name, result in cases:
@@ -441,6 +442,12 @@ def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versi
     paid = ["1010", "77", "55"]
     assert then == [[], paid, paid, []]
     assert now == [["Rome"], ["20", "14", "10"], paid, []]
+
+
+def test_a_corrected_reading_is_made_again(versions: Versions) -> None:
+    command = "-m", "map_reduce", "run", "trace.csv", "--where", "row", "--csv", "--cache"
+    assert versions.run(FOURTH, *command).split()[1] == "Points,2,"
+    assert versions.run(None, *command).split() == ["t,a,b", "1,2,3", "2,3,4"]
 
 
 def test_saved_folders_are_appended_to_and_overwritten(versions: Versions) -> None:

@@ -111,6 +111,7 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
                 if scan.is_archive or text.format.rows.kind == "workbook"
                 else []
             ),
+            *([("title", scan.title_lines)] if scan.title_lines else []),
         )
         stamp = None
         if scan.stamp is not None:

@@ -36,15 +36,18 @@ from map_reduce.errors import InputError
 from map_reduce.messages import FileStamp, FileText, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.readers.csv.header import DOUBTFUL_TITLE
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_counts import THREADS_MAX
-from map_reduce.readers.split_reader import SplitStream, open_split
+from map_reduce.readers.split_reader import SplitStream, open_split, read_text_streams
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
 from map_reduce.readers.storage.unpacking import has_members
+from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.server.configs import processors
+from map_reduce.util.user_warnings import no_warnings
 
 FIRST_PART_BYTES = 8 << 20
 """The size of the first two parts; the others are twice as large. Each part costs a task in every
@@ -59,7 +62,7 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """A smaller file is hashed sooner than it is handed to a thread."""
 
-_SCAN_VERSION = 2
+_SCAN_VERSION = 3
 """Raise it when the same file would get another scan."""
 
 
@@ -74,6 +77,8 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
         stamp: None for a remote file.
         changed_ns: its ctime, if any later change gets another one; else 0.
         is_archive: whether it has members. Of a remote file, only the name is looked at.
+        title_lines: of a local CSV file in one part, the lines that are left out although they can
+            be rows. Releases differ in these, and the format of the part does not have them.
     """
 
     size_bytes: int
@@ -82,6 +87,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
     stamp: FileStamp | None = None
     changed_ns: int = 0
     is_archive: bool = False
+    title_lines: int = 0
 
 
 _encode = msgspec.msgpack.encode
@@ -147,6 +153,20 @@ def _stamp_of(path: str, status: os.stat_result) -> FileStamp:
 def _is_settled(changed_ns: int, now_ns: int) -> bool:
     is_coarse = changed_ns % 1_000_000_000 == 0
     return 0 < changed_ns <= now_ns - (COARSE_SETTLED_NS if is_coarse else SETTLED_NS)
+
+
+def _count_doubtful_title_lines(whole: FileText) -> int:
+    if not whole.format.rows.guesses_title:
+        return 0
+    with (
+        no_warnings() as said,
+        contextlib.suppress(InputError),  # its task reports that
+        contextlib.closing(read_text_streams(whole, DETECTION_BYTES)) as texts,
+    ):
+        for text in texts:
+            if DOUBTFUL_TITLE in dict(said.as_tuple()):
+                return text.format.rows.title_lines
+    return 0
 
 
 def _part_sizes(size_bytes: int) -> Iterator[int]:
@@ -216,6 +236,7 @@ class _Scanner:
             else:
                 parts, digests = self._hash_and_number(file, parts)
             is_archive = self._kind.is_text and has_members(SplitStream(file, whole), path)
+            title_lines = _count_doubtful_title_lines(whole) if len(parts) == 1 else 0
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_settled(before.st_ctime_ns, now_ns)
@@ -223,7 +244,8 @@ class _Scanner:
             and stamp == _stamp_of(path, after)  # no unfinished line was left out
         )
         changed_ns = before.st_ctime_ns if is_trusted else 0
-        return FileScan(whole.end, tuple(parts), tuple(digests), stamp, changed_ns, is_archive)
+        found = stamp, changed_ns, is_archive, title_lines
+        return FileScan(whole.end, tuple(parts), tuple(digests), *found)
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]
