@@ -190,6 +190,9 @@ class Unreachable(ClusterError):
     connected = False
     """Whether the node accepted the connection: then it is there, and busy or frozen."""
 
+    is_overdue = False
+    """Whether the connection was still open when the time was up."""
+
     other_protocol = 0
     """The number of the node's protocol, if it has answered that it speaks another; else 0."""
 

@@ -18,7 +18,7 @@ the longer it waits, and different nodes can decide differently:
     a job, by its client  the client              JOB_LOST_S                an error; it goes on
                           that is cut off         CUT_OFF_S_MAX
     a cluster             a client                CLUSTER_SILENT_S          an error; trying again
-                                                                            helps
+                          whose nodes are slow    SLOW_S_MAX                helps
     a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
 
 ``ring/detector.py`` explains how the times of the ring work together. Four of the times are
@@ -125,7 +125,16 @@ JOB_LOST_S = 15.0
 job. If a job's master dies, other nodes still know the job."""
 
 CLUSTER_SILENT_S = 30.0
-"""Nodes that accepted a connection but have not answered for so long are not merely busy."""
+"""A client waits so long for its first answer, and later for nodes that neither accept nor refuse
+connections."""
+
+SLOW_S_MAX = 600.0
+"""A client that has reached its cluster waits so long for nodes that accept connections, but do not
+answer in time. They still have their jobs, and an overload can last for minutes."""
+
+GREETING_S_MAX = 10.0
+"""How long the two ends of a new connection can take to greet. On an overloaded machine this takes
+seconds, and a greeting that is given up has to be paid for again."""
 
 CUT_OFF_S_MAX = 1800.0
 """A client with a running job waits so long for its own network. The time in which its machine

@@ -5,6 +5,12 @@ One caller uses a connection at a time, and then it is kept for the next one. At
 which is shorter than the answering side waits. A kept connection is checked before it is used
 again: one system call shows whether the peer has ended it.
 
+A peer that accepts a connection but does not greet in time is overloaded or frozen. More
+connections would only add to its load, and each would be given up before it is of use. So one
+thread makes a *patient greeting*, which can take ``GREETING_S_MAX``, and its connection is kept.
+Meanwhile callers open no connection to that peer: they wait for the greeting, each until its own
+deadline. If the peer's process ends, the system resets the connection, and they go on at once.
+
 A connection belongs to the process that made it. After a fork, the child closes its copies without
 ending the connections, because the parent still uses them.
 """
@@ -12,6 +18,7 @@ ending the connections, because the parent still uses them.
 from __future__ import annotations
 
 import itertools
+import logging
 import os
 import socket
 import threading
@@ -19,14 +26,15 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Protocol
 
 from Pyro4 import message
 
-from map_reduce.errors import ProtocolError, Unreachable
+from map_reduce.errors import MapReduceError, ProtocolError, Unreachable
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Channel, ConnectionLost, Frame
 from map_reduce.transport.compression import LinkSpeeds
@@ -35,10 +43,15 @@ from map_reduce.transport.frame_body import METHOD, OBJECT_ID, call_head, read_r
 from map_reduce.transport.handshake import CONTROL, BulkPlane, greet_daemon
 from map_reduce.transport.resolver import Resolver
 
+log = logging.getLogger("map_reduce.transport")
+
 _REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
 _CALL_HEAD = call_head(OBJECT_ID, METHOD)
 PEERS_REMEMBERED_MAX = 4096
 CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
+
+PATIENT_CONNECT_S_MAX = 1.0
+"""The time to connect for a patient greeting. The system of a slow peer accepts at once."""
 
 UNANSWERED_MAX = 2
 """Requests of a series that are under way. Two pieces of a block fill the window of ssh, and more
@@ -131,6 +144,16 @@ class Dialer(Protocol):
         """Free what the dialer holds."""
 
 
+class _PatientGreeting:
+    """The thread that greets a slow peer."""
+
+    def __init__(self, greet: Callable[[], None], address: Address) -> None:
+        name = f"map-reduce greeting of {address}"
+        self.thread = threading.Thread(target=greet, name=name, daemon=True)
+        self.ended = threading.Event()
+        self.is_wanted = True  # whether a caller has come since the last try began
+
+
 class ConnectionPool:
     """Connections by peer address. Safe to use from many threads."""
 
@@ -156,6 +179,7 @@ class ConnectionPool:
         self._idle: OrderedDict[int, Connection] = OrderedDict()  # least recently used first
         self._busy: set[Connection] = set()
         self._planes: dict[Address, BulkPlane] = {}
+        self._greetings: dict[Address, _PatientGreeting] = {}
         self._closed = False
 
     def take(self, address: Address) -> Connection | None:
@@ -186,8 +210,58 @@ class ConnectionPool:
             ProtocolError: the process that listens there does not use our protocol.
         """
         self._reset_after_fork()
+        if greeted := self._await_patient_greeting(address, deadline):
+            return greeted
         with self._dialer.dial(address, deadline) as sock:
-            return self._greet(Connection(address, sock), plane, deadline)
+            try:
+                return self._greet(Connection(address, sock), plane, deadline)
+            except TimeoutError:
+                self._begin_patient_greeting(address, plane)
+                raise
+
+    def _await_patient_greeting(self, address: Address, deadline: float) -> Connection | None:
+        """Its connection; None if there is none, or another caller has taken it."""
+        with self._lock:
+            greeting = self._greetings.get(address)
+            if greeting is None:
+                return None
+            greeting.is_wanted = True
+        if not greeting.ended.wait(deadline - time.monotonic()):
+            raise TimeoutError("it accepts connections, but has not greeted yet")
+        return self.take(address)
+
+    def _begin_patient_greeting(self, address: Address, plane: str) -> None:
+        with self._lock:
+            if self._closed or address in self._greetings:
+                return
+            greeting = _PatientGreeting(partial(self._greet_patiently, address, plane), address)
+            try:
+                greeting.thread.start()
+            except RuntimeError as error:
+                log.warning("%s: cannot start a thread: %s", greeting.thread.name, error)
+            else:
+                self._greetings[address] = greeting
+
+    def _greet_patiently(self, address: Address, plane: str) -> None:
+        """Greet until the peer answers or is gone, or no caller wants it any more."""
+        with self._lock:
+            greeting = self._greetings[address]
+        try:
+            while greeting.is_wanted:
+                greeting.is_wanted = False
+                with self._dialer.dial(address, time.monotonic() + PATIENT_CONNECT_S_MAX) as sock:
+                    deadline = time.monotonic() + GREETING_S_MAX
+                    try:
+                        self.give(self._greet(Connection(address, sock), plane, deadline))
+                        return
+                    except TimeoutError as error:
+                        log.debug("%s has still not greeted: %s", address, error)
+        except (OSError, MapReduceError) as error:  # the callers meet it themselves
+            log.debug("%s cannot be greeted: %s", address, error)
+        finally:
+            with self._lock:
+                del self._greetings[address]
+            greeting.ended.set()
 
     def _greet(self, connection: Connection, plane: str, deadline: float) -> Connection:
         address = connection.address
@@ -257,7 +331,11 @@ class ConnectionPool:
                 self._idle.popitem()[1].close()
             for connection in self._busy:
                 connection.cut()
+            threads = [greeting.thread for greeting in self._greetings.values()]
         self._dialer.close()
+        for thread in threads:
+            if thread is not threading.current_thread():
+                thread.join(GREETING_S_MAX)
 
     def _evict_idle(self) -> None:
         expired_before = time.monotonic() - self._idle_s_max

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
@@ -23,6 +24,9 @@ C = TypeVar("C", bound=Message)
 
 _SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
 """The time for their answers does not show how busy a node is."""
+
+SLOW_ANSWER_S = 1.0
+"""No network explains an answer that takes longer."""
 
 SILENT_MAX = 100
 """How many silent peers are remembered."""
@@ -61,6 +65,10 @@ class Peers:
         self.me = me
         self.silences = 0
         """Requests that a peer did not answer in time although it may be running."""
+        self.overdue_at_s = -math.inf
+        """When a peer that had accepted the connection last failed to answer in time."""
+        self.slow_answer_at_s = -math.inf
+        """When a simple request was last answered after more than ``SLOW_ANSWER_S``."""
         self._silent: set[Address] = set()
 
     def for_cluster(self, cluster_id: str) -> Peers:
@@ -140,7 +148,9 @@ class Peers:
     def _receive_replies(self, peer: Address, read: Callable[[], list[Message]]) -> list[Message]:
         try:
             replies = read()
-        except Unreachable:
+        except Unreachable as error:
+            if error.is_overdue:
+                self.overdue_at_s = time.monotonic()
             if len(self._silent) < SILENT_MAX:
                 self._silent.add(peer)
             raise
@@ -174,7 +184,10 @@ class Peers:
         except Unreachable:
             self.note_silence(timeout_s)
             raise
-        self._deadlines.answered(time.monotonic() - start_s)
+        end_s = time.monotonic()
+        self._deadlines.answered(end_s - start_s)
+        if end_s - start_s > SLOW_ANSWER_S:
+            self.slow_answer_at_s = end_s
         return reply
 
     def note_silence(self, waited_s: float) -> None:

@@ -256,7 +256,7 @@ class PyroTransport:
             if get_hold_s(request.body):
                 within = f"and no sign of life for {timeout_s + SIGN_OF_LIFE_S:g} s"
             silence = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
-            silence.connected = not isinstance(error, NotConnected)
+            silence.connected = silence.is_overdue = not isinstance(error, NotConnected)
             raise silence from error
         except ConnectionRefusedError as error:
             raise NotListening(f"{peer}: no program listens there (connection refused)") from error

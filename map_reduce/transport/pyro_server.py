@@ -13,6 +13,9 @@ reset ends it. The rules here:
 
 - The accept loop accepts, counts and starts a thread. It never reads, writes or waits for a
   connection, and survives all errors of ``accept`` or of starting a thread.
+- A connection whose caller has left is closed without a thread or a greeting. After an overload the
+  queue is full of these, and new callers would give up before their turn. A request is carried out
+  even if its caller has left, because some callers do not wait for the reply.
 - Each connection has its own thread, and an error in it affects only that connection.
 - There are at most ``connections_max`` connections, ``connections_per_address_max`` from one
   address, and ``greetings_per_address_max`` from one address that have not identified themselves
@@ -39,6 +42,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import logging
+import select
 import selectors
 import socket
 import ssl
@@ -53,7 +57,7 @@ from Pyro4 import core, message, util
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, Hold, ToHold
 from map_reduce.transport.channel import Channel, ConnectionLost
 from map_reduce.transport.compression import LinkSpeeds
@@ -69,6 +73,8 @@ ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file de
 WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
 EVICTED_MAX = 64  # threads of cut connections that have not ended yet
 
+_PEER_CLOSED = getattr(select, "POLLRDHUP", select.POLLHUP)  # only Linux has the first
+
 
 @dataclass(frozen=True)
 class ConnectionLimits:
@@ -77,7 +83,7 @@ class ConnectionLimits:
     connections_max: int = 256
     connections_per_address_max: int = 256  # on loopback all peers have the same one
     greetings_per_address_max: int = 256
-    greeting_s_max: float = 2.0
+    greeting_s_max: float = GREETING_S_MAX
     idle_s_max: float = 60.0
     frame_s_max: float = 10.0
     connection_s_max: float = 3600.0  # then the client must open a new one
@@ -126,6 +132,13 @@ class ServedChannel(Channel):
     def frame_begins(self) -> None:
         if self.stage_since[0] is ConnectionStage.IDLE:
             self.enter(ConnectionStage.RECEIVING)
+
+
+def has_left(sock: socket.socket) -> bool:
+    """Whether the other end has closed or reset the connection, even behind unread bytes."""
+    poller = select.poll()
+    poller.register(sock, _PEER_CLOSED)
+    return bool(poller.poll(0))
 
 
 class ConnectionServer:
@@ -205,8 +218,13 @@ class ConnectionServer:
     def _accept(self) -> None:
         try:
             sock, peer = self.sock.accept()
+            while has_left(sock):
+                sock.close()
+                if self._stopping.is_set():
+                    return
+                sock, peer = self.sock.accept()
         except (BlockingIOError, ConnectionAbortedError, InterruptedError):
-            return  # the peer left between select and accept
+            return  # all callers have left
         except OSError as error:
             log.warning("%s: cannot accept a connection: %s", self.name, error)
             with self._lock:
@@ -277,7 +295,8 @@ class ConnectionServer:
 
     def _serve(self, channel: ServedChannel) -> None:
         try:
-            if self._daemon._handshake(channel):
+            # On a busy machine, the caller can leave while this thread starts.
+            if not has_left(channel.sock) and self._daemon._handshake(channel):
                 while not self._stopping.is_set():
                     self._daemon.handleRequest(channel)
         except (TimeoutError, ConnectionError) as error:

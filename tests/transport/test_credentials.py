@@ -300,8 +300,14 @@ CLOSE_NOTIFY = b"\x15\x03\x03\x00\x02\x01\x00"
 
 @pytest.mark.parametrize("end", [b"", CLOSE_NOTIFY], ids=["silent", "told"])
 def test_a_caller_that_gives_up_is_not_taken_for_one_without_certificates(
-    end: bytes, serve: Serve, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    end: bytes,
+    serve: Serve,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # The caller leaves only after its greeting has begun.
+    monkeypatch.setattr("map_reduce.transport.pyro_server.has_left", lambda sock: False)
     node = serve(make_folder(tmp_path / "n1"))
     with (
         caplog.at_level(logging.DEBUG, "map_reduce.transport"),

@@ -1,0 +1,166 @@
+"""A node spends nothing on callers that have left, and callers do not flood a slow node."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+
+import pytest
+from pyro_by_hand import (
+    CALL,
+    GREETING_SENT,
+    INVOKE,
+    PATIENCE_S,
+    PING_REQUEST,
+    Hand,
+    Hands,
+    Node,
+    Transports,
+)
+from waiting import eventually
+
+from map_reduce.errors import NotListening, Unreachable
+from map_reduce.messages import Done, Ping
+from map_reduce.messages.identifiers import Address
+from map_reduce.transport import connection_pool, wire
+from map_reduce.transport.connection_pool import DirectDialer
+from map_reduce.transport.peers import Peers
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.transport.pyro_server import ConnectionServer, ServedChannel
+
+SHORT_S = 0.01
+CALLS = 20
+
+
+class DeafNode:
+    """Its system accepts connections, but it looks at none before :meth:`recover`."""
+
+    def __init__(self, transport: PyroTransport) -> None:
+        self.transport = transport
+        self.address = transport.listen(Address("127.0.0.1", 0))
+        self.listener: socket.socket = transport._daemons[0].transportServer.sock
+        self.listener.listen(128)
+
+    def recover(self) -> None:
+        self.transport.serve(lambda request: Done())
+
+
+class CountingDialer(DirectDialer):
+    """Notes the connections that were made."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.made: list[socket.socket] = []
+
+    def connect(self, address: Address, deadline: float) -> socket.socket:
+        self.made.append(sock := super().connect(address, deadline))
+        return sock
+
+
+@pytest.fixture
+def deaf(transport: Transports) -> DeafNode:
+    return DeafNode(transport())
+
+
+@pytest.fixture
+def dialer() -> CountingDialer:
+    return CountingDialer()
+
+
+@pytest.fixture
+def caller(
+    transport: Transports, dialer: CountingDialer, deaf: DeafNode, monkeypatch: pytest.MonkeyPatch
+) -> PyroTransport:
+    """It has called the deaf node in vain, and its patient greeting is under way."""
+    monkeypatch.setattr(connection_pool, "GREETING_S_MAX", PATIENCE_S)
+    monkeypatch.setattr(connection_pool, "PATIENT_CONNECT_S_MAX", PATIENCE_S)
+    made = transport(dialer=dialer)
+    for _ in range(CALLS):
+        with pytest.raises(Unreachable) as failure:
+            made.call(deaf.address, PING_REQUEST, SHORT_S)
+        assert failure.value.is_overdue
+    eventually(lambda: len(dialer.made) >= 2)
+    return made
+
+
+def greeting_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if " greeting of " in thread.name]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="others may hide an end behind unread bytes")
+def test_callers_that_have_left_get_no_thread(
+    deaf: DeafNode, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served: list[ServedChannel] = []
+    serve = ConnectionServer._serve
+
+    def count(server: ConnectionServer, channel: ServedChannel) -> None:
+        served.append(channel)
+        serve(server, channel)
+
+    monkeypatch.setattr(ConnectionServer, "_serve", count)
+    for number in range(60):
+        hand = Hand(deaf.address)
+        hand.send(GREETING_SENT if number % 3 else b"")
+        hand.close() if number % 2 else hand.reset()
+    deaf.recover()
+    assert client.call(deaf.address, PING_REQUEST, PATIENCE_S) == Done()
+    assert len(served) == 1
+
+
+def test_a_request_is_carried_out_although_its_caller_has_left(node: Node, hands: Hands) -> None:
+    hand = hands(node.address)
+    hand.greet()
+    hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+    hand.close()
+    eventually(lambda: node.handled == [Ping()])
+
+
+def test_calls_to_a_slow_node_share_one_greeting_and_then_use_its_connection(
+    deaf: DeafNode, caller: PyroTransport, dialer: CountingDialer
+) -> None:
+    assert len(dialer.made) == 2
+    deaf.recover()
+    assert caller.call(deaf.address, PING_REQUEST, PATIENCE_S) == Done()
+    assert len(dialer.made) == 2
+
+
+def test_the_end_of_a_slow_node_is_noticed_by_the_next_call(
+    deaf: DeafNode, caller: PyroTransport
+) -> None:
+    deaf.transport.close()
+    with pytest.raises(NotListening):
+        caller.call(deaf.address, PING_REQUEST, PATIENCE_S / 2)
+
+
+def test_a_slow_node_delays_no_call_to_another(caller: PyroTransport, node: Node) -> None:
+    assert caller.call(node.address, PING_REQUEST, PATIENCE_S / 2) == Done()
+
+
+def test_closing_ends_a_patient_greeting(caller: PyroTransport) -> None:
+    assert greeting_threads()
+    caller.close()
+    assert not greeting_threads()
+
+
+def test_a_node_that_nobody_calls_is_not_greeted_again(
+    deaf: DeafNode, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_pool, "GREETING_S_MAX", SHORT_S)
+    with pytest.raises(Unreachable):
+        client.call(deaf.address, PING_REQUEST, SHORT_S)
+    eventually(lambda: not greeting_threads())
+
+
+def test_only_a_node_that_accepts_connections_counts_as_overdue(
+    deaf: DeafNode, client: PyroTransport, transport: Transports
+) -> None:
+    peers = Peers(client, timeout_s=SHORT_S)
+    before_s = peers.overdue_at_s
+    with pytest.raises(NotListening):
+        peers.send(transport().listen(Address("127.0.0.1", 0)), Ping())
+    assert peers.overdue_at_s == before_s
+    with pytest.raises(Unreachable):
+        peers.send(deaf.address, Ping())
+    assert peers.overdue_at_s > before_s
