@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from functools import partial
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.errors import (
@@ -43,18 +44,17 @@ def await_acceptance(session: Session, birth: Birth, owner: Member | None) -> bo
         False if this is no longer possible, because a majority of the first members is gone.
 
     Raises:
-        ClusterError: after 60 seconds neither is certain.
+        ClusterError: neither is certain after 60 seconds, or after 10 minutes if nodes are slow.
     """
-    deadline_s = time.monotonic() + ACCEPT_S_MAX
     poller = JobPoller(session, birth.name, owner)
     with session.hearing(birth.name) as hearing:
-        return _poll_until_accepted(session, birth, poller, hearing, deadline_s)
+        return _poll_until_accepted(session, birth, poller, hearing)
 
 
 def _poll_until_accepted(
-    session: Session, birth: Birth, poller: JobPoller, waiter: ChangeWaiter, deadline_s: float
+    session: Session, birth: Birth, poller: JobPoller, waiter: ChangeWaiter
 ) -> bool:
-    wait_s = POLL_S
+    start_s, wait_s = time.monotonic(), POLL_S
     while True:
         hold_s = waiter.listen(POLL_S_MAX)
         if _has_master(poller, hold_s):
@@ -64,7 +64,7 @@ def _poll_until_accepted(
         if wait_s >= POLL_S_MAX:
             if _is_written(session, birth.record()):
                 return True
-            gone = find_lost_members(session, birth)
+            gone = session.with_retries(partial(find_lost_members, session, birth))
             if not may_become_quorum(gone, (birth.members,)):
                 log.warning(
                     "job %s: before it began, it lost the nodes %s",
@@ -72,9 +72,10 @@ def _poll_until_accepted(
                     _format_addresses(gone),
                 )
                 return False
-            if time.monotonic() >= deadline_s:
+            waited_s = time.monotonic() - start_s
+            if not session.waits_for_slow_nodes(start_s) and waited_s >= ACCEPT_S_MAX:
                 raise ClusterError(
-                    f"job {birth.name} did not begin within {ACCEPT_S_MAX:g} s: no node could "
+                    f"job {birth.name} did not begin within {waited_s:.0f} s: no node could "
                     f"write its record, which is stored on {_format_addresses(birth.members)}; "
                     "check these nodes with `map-reduce ring`, then submit the job again"
                 )

@@ -16,13 +16,20 @@ from collections.abc import Sequence
 from functools import partial
 
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.cluster.outage import Outage
+from map_reduce.client.cluster.outage import Blockage, Outage
 from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.progress import JobProgress, JobTimer
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.submission import SubmittedJob
-from map_reduce.errors import ClusterError, JobError, JobLostError, JobTimeoutError
+from map_reduce.errors import (
+    ClusterError,
+    JobError,
+    JobLostError,
+    JobTimeoutError,
+    Refused,
+    Unreachable,
+)
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, FeedJob, JobStatus, StreamPosition
 from map_reduce.session.cluster import Session
 
@@ -36,15 +43,12 @@ rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
 STOP_S_MAX = 0.5
 """How soon a wait that another thread can stop notices this, if the nodes answer."""
 
-MISSING_S_MAX = 5.0
-"""How long a job waits for nodes before the user is told: one that restarts is back by then."""
-
 
 class _Troubles:
     """Since when no node has answered, and since when the job waits for nodes."""
 
     outage: Outage | None = None
-    blocked_since_s: float | None = None
+    blockage: Blockage | None = None
 
 
 class JobMonitor:
@@ -173,7 +177,8 @@ class JobMonitor:
         Raises:
             JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``, or when
                 another thread has set ``stop``.
-            JobLostError: no node has answered for too long, or the session was closed.
+            JobLostError: the job's nodes have been gone for too long, or the session was closed.
+            Unreachable: the job's nodes have been slow for too long.
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         # The reader of a stream waits in short turns, so their troubles add up.
@@ -193,11 +198,11 @@ class JobMonitor:
                         raise JobLostError(self._closed_message()) from error
                     outage = troubles.outage or Outage(self._session, partial(_warn, bar))
                     troubles.outage = outage
-                    if not outage.allows_retry(is_silent=self._session.peers.silences > silences):
-                        raise JobLostError(
-                            f"job {self._job_id} could not be reached for "
-                            f"{outage.length_s:.0f} s ({error})"
-                        ) from error
+                    if not outage.allows_retry(
+                        is_silent=self._session.peers.silences > silences,
+                        is_busy=isinstance(error, Refused),
+                    ):
+                        raise self._outage_error(outage, error) from error
                 else:
                     troubles.outage = None
                     if status.progress.phase in ENDED:
@@ -206,12 +211,11 @@ class JobMonitor:
                         bar.show(JobProgress.of(status.progress))
                         return status
                     if not status.waiting_for:
-                        troubles.blocked_since_s = None
-                    elif troubles.blocked_since_s is None:
-                        troubles.blocked_since_s = now_s
-                    elif now_s - troubles.blocked_since_s > MISSING_S_MAX:
+                        troubles.blockage = None
+                    elif troubles.blockage is None:
+                        troubles.blockage = Blockage(self._session, partial(_warn, bar))
+                    elif troubles.blockage.finds_nodes_lost(status.waiting_for):
                         self._warn_of_missing_nodes(status, bar)
-                        troubles.blocked_since_s = math.inf  # warn only once
                     bar.show(JobProgress.of(status.progress))
                     self._session.follow_members()
                 now_s = time.monotonic()
@@ -222,6 +226,16 @@ class JobMonitor:
                 pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
+
+    def _outage_error(self, outage: Outage, cause: Exception) -> JobLostError | Unreachable:
+        text = f"job {self._job_id} could not be reached for {outage.length_s:.0f} s ({cause})"
+        if not outage.is_due_to_slow_nodes:
+            return JobLostError(text)
+        return Unreachable(
+            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and the job "
+            "is not lost. Check the load of their machines; `map-reduce ring` shows which of them "
+            "answer"
+        )
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
         nodes = format_missing_nodes(

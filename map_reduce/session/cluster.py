@@ -31,7 +31,7 @@ from map_reduce.errors import (
 )
 from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
-from map_reduce.messages.timeouts import CLUSTER_SILENT_S
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.records.service import Records
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.survey import survey
@@ -108,6 +108,7 @@ class Session:
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
         """What the user was told about files and problems; nothing is told if ``is_quiet``."""
+        self._has_told_of_slow_nodes = False
         self.certificate_name = ""
         """The name in this client's certificate, if it has one."""
         self.cluster_id = cluster_id
@@ -212,7 +213,8 @@ class Session:
         once.
 
         Raises:
-            Unreachable: the nodes were silent for 30 seconds.
+            Unreachable: the nodes were silent for 30 seconds, or for 10 minutes if they accept
+                connections.
         """
         start_s = time.monotonic()
         while True:
@@ -223,12 +225,35 @@ class Session:
                 waited_s = time.monotonic() - start_s
                 if silences == self.peers.silences or not self.is_open:
                     raise
-                if waited_s >= CLUSTER_SILENT_S:
+                if not self.waits_for_slow_nodes(start_s) and waited_s >= CLUSTER_SILENT_S:
                     raise Unreachable(
                         f"the cluster has not answered for {waited_s:.0f} s: {error}. Its nodes "
                         "are frozen, cut off or overloaded; `map-reduce ring` shows which of them "
                         "answer"
                     ) from error
+
+    def waits_for_slow_nodes(self, start_s: float) -> bool:
+        """Whether a wait that began at ``start_s`` goes on because nodes accept connections but
+        answer late or not at all. If it lasts, the user is told."""
+        now_s = time.monotonic()
+        seen_s = max(self.peers.overdue_at_s, self.peers.slow_answer_at_s)
+        are_slow = seen_s > max(start_s, now_s - CLUSTER_SILENT_S)
+        if not are_slow or now_s - start_s >= SLOW_S_MAX:
+            return False
+        if now_s - start_s > PATIENCE_S:
+            self.tell_of_slow_nodes()
+        return True
+
+    def tell_of_slow_nodes(self, warn: Callable[[str], None] = log.warning) -> None:
+        """Tell the user, once, why the script waits."""
+        with self._lock:
+            was_told, self._has_told_of_slow_nodes = self._has_told_of_slow_nodes, True
+        if not was_told:
+            warn(
+                "nodes of the cluster are slow: they accept connections, but do not answer in "
+                "time. Their machines may be overloaded, or their processes stopped. This script "
+                "goes on waiting"
+            )
 
     def locate(self, target: Identifier) -> tuple[Member, ...]:
         """Return the owner of a place on the ring, and its successors. Raises Unreachable.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -13,8 +14,8 @@ import pytest
 
 from map_reduce.client import monitor
 from map_reduce.client.cluster import outage
+from map_reduce.client.cluster.outage import MISSING_S_MAX
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.monitor import MISSING_S_MAX
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import JobLostError, NotListening, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
@@ -62,7 +63,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         check_usable=lambda: None,
         hold_s_max=lambda waited_s: HOLD_S_MAX,
         follow_members=lambda: None,
-        peers=SimpleNamespace(silences=0),
+        peers=SimpleNamespace(silences=0, overdue_at_s=-math.inf),
         last_members=(),
         flags="",
     )
@@ -96,7 +97,7 @@ def test_an_unreachable_job_is_reported_as_lost(clock: Clock) -> None:
     assert JOB_LOST_S < clock.now_s - 100.0 < JOB_LOST_S + 3.0
 
 
-def test_nodes_that_accept_connections_get_longer_to_answer(clock: Clock) -> None:
+def test_silent_nodes_get_longer_to_answer(clock: Clock) -> None:
     job = make_job(clock, iter([(10.0, Unreachable("busy"))] * 3 + [(0.0, DONE)]))
     ask = job._monitor._poller.status
 
@@ -170,7 +171,13 @@ def test_a_waiting_client_warns_once_of_missing_nodes(
     waits = msgspec.structs.replace(
         DONE, progress=Progress("map"), waiting_for=(Address("gone", 9),)
     )
-    make_job(clock, iter([*[(MISSING_S_MAX, waits)] * 4, (0.0, DONE)])).wait()
+    job = make_job(clock, iter([*[(MISSING_S_MAX, waits)] * 4, (0.0, DONE)]))
+
+    def refuse(*_: object) -> None:
+        raise NotListening("no program listens there")
+
+    job._session.peers.with_timeout = lambda timeout_s: SimpleNamespace(send=refuse)
+    job.wait()
     assert len(caplog.messages) == 1
     assert "job a job waits for gone:9: most nodes with its state" in caplog.text
 

@@ -1,21 +1,26 @@
 """Decides how long a client with a running job goes on asking nodes that do not answer.
 
-Nodes that refuse connections are gone, and a silent one among nodes that answer is frozen. But if
-all nodes on other machines are silent, it is probably the client that is *cut off*: its laptop has
-slept, or changes its network. The job goes on meanwhile, so the client waits much longer.
+Nodes that refuse connections are gone. Nodes that accept connections but do not answer in time are
+*slow*: they are overloaded or frozen, and still have the job, so the client waits for minutes. If
+nothing comes back from the other machines, it is probably the client that is *cut off*: its laptop
+has slept, or changes its network. The job goes on meanwhile, so the client waits even longer.
 """
 
 from __future__ import annotations
 
+import enum
 import logging
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import TypeVar
 
 from map_reduce.errors import ClusterError, NotListening, NotTrusted, Unreachable
 from map_reduce.messages import Ping
-from map_reduce.messages.timeouts import CLUSTER_SILENT_S, CUT_OFF_S_MAX, JOB_LOST_S
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, CUT_OFF_S_MAX, JOB_LOST_S, SLOW_S_MAX
 from map_reduce.session.cluster import Session
 
 log = logging.getLogger(__name__)
@@ -24,6 +29,9 @@ T = TypeVar("T")
 
 PROBE_AFTER_S = 5.0
 """A shorter outage is not examined, and the user is not told of it."""
+
+MISSING_S_MAX = 5.0
+"""How long a job waits for nodes before they are examined: one that restarts is back by then."""
 
 PROBED_NODES_MAX = 3
 PROBE_S_MAX = 1.0
@@ -34,20 +42,33 @@ class Outage:
     """A time in which all requests for one purpose have failed. It begins when this is made.
 
     Args:
-        warn: tells the user, once, that the client is cut off.
+        warn: tells the user, once, that the client is cut off or that nodes are slow.
     """
 
     def __init__(self, session: Session, warn: Callable[[str], None] = log.warning) -> None:
         self._session, self._warn = session, warn
-        self._began_s = time.monotonic()
+        self._began_s = self._failed_s = time.monotonic()
+        self._slow_s: float | None = None  # when that was last seen
         self._cut_off_s: float | None = None  # when that was last seen
 
     @property
     def length_s(self) -> float:
         return time.monotonic() - self._began_s
 
-    def allows_retry(self, *, is_silent: bool) -> bool:
-        """Whether to ask again after a failure; ``is_silent``: a node has not answered in it."""
+    @property
+    def is_due_to_slow_nodes(self) -> bool:
+        """Whether the latest failure has shown that nodes are slow."""
+        return self._slow_s == self._failed_s
+
+    def allows_retry(self, *, is_silent: bool, is_busy: bool = False) -> bool:
+        """Whether to ask again after a failure.
+
+        Args:
+            is_silent: a node has not answered in it.
+            is_busy: nodes have answered that they need more time.
+        """
+        is_slow = is_busy or self._session.peers.overdue_at_s > self._failed_s
+        self._failed_s = time.monotonic()
         if not self._session.is_open or self.length_s > CUT_OFF_S_MAX:
             return False
         if is_silent and self.length_s > PROBE_AFTER_S and _is_cut_off(self._session):
@@ -57,21 +78,63 @@ class Outage:
                     f"on without it, and this script waits up to {CUT_OFF_S_MAX / 60:g} minutes"
                 )
             self._cut_off_s = time.monotonic()
-        since_s = self._began_s if self._cut_off_s is None else self._cut_off_s
+        elif is_slow:
+            self._slow_s = self._failed_s
+            if self._slow_s - (self._cut_off_s or self._began_s) > SLOW_S_MAX:
+                return False
+            if self.length_s > PROBE_AFTER_S:
+                self._session.tell_of_slow_nodes(self._warn)
+        since_s = max(self._cut_off_s or self._began_s, self._slow_s or self._began_s)
         return time.monotonic() - since_s <= (CLUSTER_SILENT_S if is_silent else JOB_LOST_S)
 
 
+class Blockage:
+    """A time in which a job waits for nodes with its state. It begins when this is made.
+
+    The job's master cannot tell why they do not answer, so the client asks them itself.
+
+    Args:
+        warn: tells the user, once, that nodes are slow.
+    """
+
+    def __init__(self, session: Session, warn: Callable[[str], None]) -> None:
+        self._session, self._warn = session, warn
+        self._began_s = self._probed_s = self._slow_s = time.monotonic()
+
+    def finds_nodes_lost(self, missing: Iterable[Address]) -> bool:
+        """Whether the user has to be told now that these nodes are lost. This is true only once."""
+        now_s = time.monotonic()
+        if now_s - self._probed_s <= MISSING_S_MAX:
+            return False
+        found = {_probe(self._session, node) for node in islice(missing, PROBED_NODES_MAX)}
+        if _Probe.SLOW in found:
+            self._slow_s = now_s
+            self._session.tell_of_slow_nodes(self._warn)
+            is_lost = now_s - self._began_s > SLOW_S_MAX
+        elif _Probe.ANSWERED in found:  # it has caught up, or is a new node without the state
+            slow_s = max(self._slow_s, self._session.peers.overdue_at_s)  # also of its master
+            is_lost = now_s - slow_s > CLUSTER_SILENT_S
+        else:
+            is_lost = True
+        self._probed_s = math.inf if is_lost else time.monotonic()
+        return is_lost
+
+
 def despite_outage(session: Session, call: Callable[[], T]) -> T:
-    """Call a function that asks nodes, and again while those of other machines are silent."""
+    """Call a function that asks nodes, and again while they are slow, or those of other machines
+    are silent."""
     outage = None
     while True:
-        silences = session.peers.silences
+        asked_s, silences = time.monotonic(), session.peers.silences
         try:
             return call()
         except ClusterError:
             outage = outage or Outage(session)
             is_silent = session.peers.silences > silences
-            if not (is_silent and _is_elsewhere(session) and outage.allows_retry(is_silent=True)):
+            may_pass = session.peers.overdue_at_s > asked_s or (
+                is_silent and _is_elsewhere(session)
+            )
+            if not (may_pass and outage.allows_retry(is_silent=True)):
                 raise
         threading.Event().wait(RETRY_S)  # a sleep that Ctrl-C ends at once
 
@@ -85,12 +148,27 @@ def _is_cut_off(session: Session) -> bool:
     """Whether nothing comes back from the nodes' machines, not even a refusal."""
     if not _is_elsewhere(session):
         return False
-    peers = session.peers.with_timeout(PROBE_S_MAX)
-    for address in session.entries[:PROBED_NODES_MAX]:
-        try:
-            peers.send(address, Ping())
-        except ClusterError as error:
-            if isinstance(error, Unreachable) and not isinstance(error, NotListening | NotTrusted):
-                continue
-        return False
-    return True
+    # The near end of a tunnel accepts connections even if the network is gone.
+    nothing = (_Probe.NOTHING, _Probe.SLOW) if session.is_tunnelled else (_Probe.NOTHING,)
+    return all(_probe(session, node) in nothing for node in session.entries[:PROBED_NODES_MAX])
+
+
+class _Probe(enum.Enum):
+    """What has come back from a node's address."""
+
+    ANSWERED = enum.auto()
+    SLOW = enum.auto()
+    REFUSED = enum.auto()
+    NOTHING = enum.auto()
+
+
+def _probe(session: Session, address: Address) -> _Probe:
+    try:
+        session.peers.with_timeout(PROBE_S_MAX).send(address, Ping())
+    except (NotListening, NotTrusted):
+        return _Probe.REFUSED
+    except Unreachable as error:
+        return _Probe.SLOW if error.is_overdue else _Probe.NOTHING
+    except ClusterError:
+        return _Probe.REFUSED
+    return _Probe.ANSWERED

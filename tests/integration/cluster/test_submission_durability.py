@@ -143,6 +143,8 @@ def seen(
     access = SimpleNamespace(
         records=SimpleNamespace(probe_replicas=lambda members: answers),
         members=lambda: tuple(Member(replica.address, 1) for replica in listed),
+        with_retries=lambda call: call(),
+        waits_for_slow_nodes=lambda start_s: False,
         hearing=lambda name: contextlib.nullcontext(
             ChangeWaiter(threading.Event(), is_notified=False)
         ),

@@ -1,0 +1,175 @@
+"""A script waits for nodes that accept connections, and does not take them for lost."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from map_reduce.client import acceptance, monitor
+from map_reduce.client.cluster import outage
+from map_reduce.client.monitor import JobMonitor
+from map_reduce.client.submission import SubmittedJob
+from map_reduce.errors import ClusterError, JobLostError, NotListening, Refused, Unreachable
+from map_reduce.messages import Done, JobStatus, Ping, Progress
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S, SLOW_S_MAX
+from map_reduce.server.configs import ClusterConfig
+from map_reduce.session import cluster
+from map_reduce.session.cluster import Session
+from map_reduce.session.waiter import ChangeWaiter
+from map_reduce.transport import peers
+from map_reduce.transport.deadlines import ResponseTimeAllowance
+
+HERE, ELSEWHERE = Address("127.0.0.1", 9), Address("192.0.2.1", 9)
+DONE = JobStatus("a job", "", Progress("done"), (), 0, None, None)
+BLOCKED = msgspec.structs.replace(DONE, progress=Progress("map"), waiting_for=(HERE,))
+CALL_S = 2.0
+OVERLOAD_S = SLOW_S_MAX / 2
+
+
+class Nodes:
+    """The transport and the clock of a client. Its nodes are slow, and then answer or are gone."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.slow_until_s = OVERLOAD_S
+        self.are_gone_then = False
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def call(self, *_: object) -> Done:
+        self.now_s += CALL_S
+        if self.now_s < self.slow_until_s:
+            error = Unreachable("no reply")
+            error.connected = error.is_overdue = True
+            raise error
+        if self.are_gone_then:
+            raise NotListening("no program listens there")
+        return Done()
+
+
+@pytest.fixture
+def nodes(monkeypatch):
+    made = Nodes()
+    for module in (acceptance, cluster, monitor, outage, peers):
+        monkeypatch.setattr(module, "time", made)
+    monkeypatch.setattr(outage, "RETRY_S", 0.0)
+    monkeypatch.setattr(ChangeWaiter, "pause", lambda *_: None)
+    return made
+
+
+@pytest.fixture(params=[HERE, ELSEWHERE], ids=["here", "elsewhere"])
+def session(request, nodes):
+    made = Session(
+        peers=peers.Peers(nodes, timeout_s=1.0, deadlines=ResponseTimeAllowance(1.0)),
+        entries=[request.param],
+        cluster=ClusterConfig(),
+        cluster_id="",
+        closers=[],
+    )
+    made.follow_members = lambda: None
+    yield made
+    made.close()
+
+
+def ask(session):
+    session.peers.send(HERE, Ping())
+    return DONE
+
+
+def wait(session, status=ask):
+    submitted = SubmittedJob("a job", None)
+    job = JobMonitor(session, submitted, "", show_progress=False, began_s=None, inputs=())
+    job._poller.status = lambda *_, **__: status(session)
+    return job.wait(0.0, None)
+
+
+def submit(session):
+    return session.with_retries(lambda: ask(session))
+
+
+def fetch(session):
+    return outage.despite_outage(session, lambda: ask(session))
+
+
+def assert_told_once(caplog):
+    assert len(caplog.messages) == 1
+    assert "nodes of the cluster are slow" in caplog.text
+
+
+@pytest.mark.parametrize("step", [submit, wait, fetch])
+def test_a_script_waits_for_slow_nodes_and_says_so_once(session, nodes, caplog, step):
+    assert step(session) == DONE
+    nodes.slow_until_s += OVERLOAD_S
+    assert step(session) == DONE
+    assert_told_once(caplog)
+
+
+@pytest.mark.parametrize("step", [submit, wait, fetch])
+def test_the_wait_for_slow_nodes_has_an_end(session, nodes, step):
+    nodes.slow_until_s = math.inf
+    with pytest.raises(Unreachable, match="no reply" if step is fetch else "overloaded"):
+        step(session)
+    assert SLOW_S_MAX <= nodes.now_s < SLOW_S_MAX + CLUSTER_SILENT_S
+
+
+def test_a_job_is_lost_soon_after_its_slow_nodes_have_ended(session, nodes):
+    nodes.are_gone_then = True
+    with pytest.raises(JobLostError):
+        wait(session)
+    assert OVERLOAD_S < nodes.now_s < OVERLOAD_S + JOB_LOST_S + 2 * CALL_S
+
+
+def test_a_job_is_not_lost_while_nodes_read_its_record(session, nodes):
+    def status(_):
+        nodes.now_s += CLUSTER_SILENT_S
+        if nodes.now_s < OVERLOAD_S:
+            raise Refused("the nodes that know it are still reading its record")
+        return DONE
+
+    assert wait(session, status) == DONE
+
+
+@pytest.mark.parametrize("slow_until_s", [OVERLOAD_S, 0.0], ids=["no answers", "late answers"])
+def test_a_new_job_waits_for_slow_nodes_to_write_its_record(
+    session, nodes, caplog, monkeypatch, slow_until_s
+):
+    nodes.slow_until_s = slow_until_s
+
+    def has_master(*_):
+        try:
+            return ask(session) == DONE and nodes.now_s > OVERLOAD_S
+        except ClusterError:
+            return False
+
+    monkeypatch.setattr(acceptance, "_has_master", has_master)
+    monkeypatch.setattr(acceptance, "_is_written", lambda *_: False)
+    monkeypatch.setattr(acceptance, "find_lost_members", lambda *_: ())
+    monkeypatch.setattr(acceptance, "may_become_quorum", lambda *_: True)
+    birth = SimpleNamespace(name="a job", members=(), record=lambda: None)
+    assert acceptance.await_acceptance(session, birth, None)
+    assert_told_once(caplog)
+
+
+def wait_while_blocked(session, nodes, until_s):
+    def status(_):
+        nodes.now_s += CALL_S
+        return BLOCKED if nodes.now_s < until_s else DONE
+
+    wait(session, status)
+
+
+def test_nobody_is_advised_to_restart_slow_nodes(session, nodes, caplog):
+    wait_while_blocked(session, nodes, OVERLOAD_S + CLUSTER_SILENT_S / 2)
+    assert_told_once(caplog)
+
+
+@pytest.mark.parametrize("slow_until_s", [0.0, math.inf], ids=["replaced", "frozen"])
+def test_nodes_that_never_serve_the_job_are_named_in_the_end(session, nodes, caplog, slow_until_s):
+    nodes.slow_until_s = slow_until_s
+    wait_while_blocked(session, nodes, 2 * SLOW_S_MAX)
+    assert caplog.text.count("Start them again") == 1
