@@ -36,9 +36,9 @@ import psutil
 import pytest
 import real_time
 from hypothesis import HealthCheck, settings
+from waiting import eventually
 
 LEFTOVER_WAIT_S = 20.0
-POLL_S = 0.02
 TEMP_PREFIX = "map-reduce-"
 LIBRARY_THREADS = ("map_reduce", "map-reduce", "Pyro-Worker")
 LONG_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.long\b", re.MULTILINE)
@@ -185,11 +185,10 @@ def _files() -> frozenset[str]:
 
 def _leftover(before: Traces) -> Traces:
     """What is there beyond ``before`` even after a while; empty as soon as there is nothing."""
-    deadline = time.monotonic() + LEFTOVER_WAIT_S
-    pause = threading.Event()
-    while (left := Traces.seen().since(before)) and time.monotonic() < deadline:
-        pause.wait(POLL_S)
-    return left
+    with contextlib.suppress(AssertionError):  # the caller says what is left
+        eventually(lambda: not Traces.seen().since(before), LEFTOVER_WAIT_S)
+        return Traces(frozenset(), frozenset(), frozenset(), frozenset())
+    return Traces.seen().since(before)
 
 
 def _put_away(left: Traces) -> None:

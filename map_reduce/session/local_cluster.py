@@ -6,14 +6,15 @@ import os
 import subprocess
 import time
 
-from map_reduce.errors import NoNodeError
+from map_reduce.errors import NoNodeError, Unreachable
+from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.census import census
 from map_reduce.ring.invariants import is_ideal
 from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import ClusterFile
 from map_reduce.server.tokens import CERTS_VARIABLE, credentials, token_path
-from map_reduce.session.cluster import connect
+from map_reduce.session.cluster import Session, connect
 from map_reduce.session.node_process import (
     START_S_MAX,
     NodeLaunch,
@@ -88,8 +89,8 @@ class LocalCluster:
         return launch
 
     def _await_stable_ring(self) -> str:
-        """Wait until each node knows its neighbours; return the cluster's id."""
-
+        """Wait until each node knows its neighbours, and can give tasks to all nodes. Return the
+        cluster's id."""
         transport = PyroTransport(credentials())
         try:
             session = connect([self.nodes[0].address], transport)
@@ -100,7 +101,9 @@ class LocalCluster:
         try:
             while True:
                 ring = perform(census([self.nodes[0].address]), session.peers.ask).ring()
-                if len(ring) == len(self.nodes) and is_ideal(ring, session.cluster.successors):
+                successors = session.cluster.successors
+                is_ring = len(ring) == len(self.nodes) and is_ideal(ring, successors)
+                if is_ring and self._know_all(session):
                     return session.cluster_id
                 if time.monotonic() > deadline_s:
                     raise NoNodeError(
@@ -110,6 +113,13 @@ class LocalCluster:
                 time.sleep(WHOLE_POLL_S)
         finally:
             session.close()
+
+    def _know_all(self, session: Session) -> bool:
+        try:
+            statuses = [session.peers.request(n.address, GetNode(), NodeStatus) for n in self.nodes]
+        except Unreachable:  # a busy node is asked again
+            return False
+        return all(status.nodes_known == len(self.nodes) for status in statuses)
 
     def cluster_file(self) -> ClusterFile:
         addresses = tuple(str(node.address) for node in self.nodes)

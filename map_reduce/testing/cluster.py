@@ -341,12 +341,18 @@ class ChaosCluster:
             return collect_ring_report(session, [node.address for node in self.running])
 
     def await_whole(self, timeout_s: float = 60.0) -> RingReport:
-        """Wait until the ring consists of exactly the running nodes, and return its state.
+        """Wait until the ring consists of exactly the running nodes, and each of them can give
+        tasks to all. Return the ring's state.
 
         Raises:
             ClusterError: it does not after ``timeout_s`` seconds; the message says what is wrong.
         """
-        return self.await_report(self.is_whole, "the ring is ideal", timeout_s)
+        return self.await_report(self._is_ready, "the ring is ideal", timeout_s)
+
+    def _is_ready(self, report: RingReport) -> bool:
+        count = len(self.running)
+        known = [node.nodes_known for node in report.nodes.values()]
+        return self.is_whole(report) and known == [count] * count
 
     def await_copies(self, timeout_s: float = 120.0) -> RingReport:
         """Wait until all copies and records are complete, so that the same number of nodes can fail

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from waiting import await_known_nodes, eventually
+from waiting import eventually
 
 from map_reduce import counter, reducers
 from map_reduce.client.pipeline.handle import PipelineHandle
@@ -213,7 +213,7 @@ def test_later_stages_need_none_of_the_nodes_on_which_the_job_began(cluster, ser
 
 
 def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
-    await_known_nodes(cluster)  # a node that the master does not know hears of the end late
+    cluster.await_whole()  # a node that the master does not know hears of the end late
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
     gate.await_workers()
@@ -241,7 +241,7 @@ def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
 
 
 def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, tmp_path):
-    await_known_nodes(cluster)  # a node that the master does not know keeps its data a stage longer
+    cluster.await_whole()  # a node that the master does not know keeps its data a stage longer
     needed, obsolete = Gate(tmp_path, "needed"), Gate(tmp_path, "obsolete")
     handle = (
         server.read(NUMBERS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
+from waiting import eventually
 
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -32,6 +33,13 @@ class MemoryRing:
         for _ in range(size):
             self.add()
         self.access = connect([self.nodes[0].address], MemoryTransport(self._network))
+        eventually(self._knows_all_nodes, what="that all masters know all nodes")
+
+    def _knows_all_nodes(self) -> bool:
+        directories = [node._parts.ring.directory for node in self.nodes]
+        for directory in directories:
+            directory.refresh()  # or it takes a second
+        return all(len(directory.nodes) == len(self.nodes) for directory in directories)
 
     def add(self) -> Node:
         """One node more."""

@@ -1,25 +1,29 @@
-"""Waits for conditions in other processes, for which there is no event."""
+"""The ways in which tests wait if there is no event to wait for. Functions in workers can use them.
+
+No other module of the tests sleeps; ``tests/project/test_tidy.py`` holds that.
+"""
 
 import threading
 import time
 
 WAIT_S = 90
+POLL_S = 0.01
 
 
-def eventually(call, seconds=WAIT_S):
+def eventually(call, seconds=WAIT_S, what="it"):
     """Return the first true result of the call."""
-    deadline_s, pause = time.monotonic() + seconds, threading.Event()
+    deadline_s = time.monotonic() + seconds
     while not (result := call()):
-        assert time.monotonic() < deadline_s, "it does not happen"
-        pause.wait(0.01)
+        assert time.monotonic() < deadline_s, f"{what} does not happen within {seconds:g} s"
+        take_time(POLL_S)
     return result
 
 
-def await_known_nodes(cluster):
-    """Wait until every master can give tasks to all nodes, a second after they have joined."""
-    count = len(cluster.running)
-    cluster.await_report(
-        lambda report: [node.nodes_known for node in report.nodes.values()] == [count] * count,
-        "each node knows the slots of all others",
-        WAIT_S,
-    )
+def take_time(seconds):
+    """Stand for slow work. It must not be used to wait for something else."""
+    threading.Event().wait(seconds)
+
+
+def hang():
+    """Stand for a call that never ends, and that only a time limit or a kill can end."""
+    threading.Event().wait()

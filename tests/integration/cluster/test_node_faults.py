@@ -9,7 +9,6 @@ from pathlib import Path
 from urllib.error import HTTPError
 
 import pytest
-from waiting import await_known_nodes
 
 from map_reduce import Options, ServerInterface, reducers
 from map_reduce.engines import ExecutorEngine
@@ -110,7 +109,7 @@ def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
             for name, value in equip(tmp_path).items():
                 patch.setenv(name, value)
             cluster.add_all(1)
-        await_known_nodes(cluster)
+        cluster.await_whole()
         with cluster.server() as server:
             check_jobs_reach_the_equipped_node(server)
 

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from waiting import await_known_nodes
 
 from map_reduce import Options, Retry, ServerInterface, per_worker
 from map_reduce.errors import ConfigError, FunctionError, MapError, NoNodeError
@@ -300,7 +299,6 @@ def test_on_a_ring_a_missing_package_moves_the_task(tmp_path):
         return os.environ["CUDA_VISIBLE_DEVICES"]
 
     with ChaosCluster(2, settings={"MR_GPUS": "7"}) as cluster, cluster.server() as server:
-        await_known_nodes(cluster)
         assert distinct(server, model, 40, gpus_per_worker=1) == {"7"}
 
 
