@@ -240,9 +240,8 @@ def test_a_pipeline_with_both_kinds_of_joins_a_sort_and_files(engine, tmp_path):
 
 def test_random_pipelines(engine):
     for seed in range(4):
-        case = draw_case(engine, seed)
-        handle = case.pipeline.start()
-        assert case.wrong(handle.result(WAIT_S), handle.counters) is None, seed
+        problem, _ = draw_case(engine, seed, options=("seed", "on_bad_record")).run(WAIT_S)
+        assert problem is None, seed
 
 
 def test_all_bad_records_come_back(engine):

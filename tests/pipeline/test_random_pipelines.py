@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from random_pipelines import JOINS, Case, draw_case, join_lists
+from random_pipelines import JOINS, OPTIONS, Case, draw_case, draw_options, join_lists
 from simulated_pipelines import full_memory, simulate_case
 
 from map_reduce import Options, ServerInterface
@@ -20,6 +20,8 @@ from simulation.jobs.mutants import STAGE_MUTANTS, mutated
 
 WAIT_S = 60
 SMALL = (0, 1, 5, 40, 40, 150)
+SIMULATED = ("seed",)
+"""The simulator has no cache, and gives its tasks no rules."""
 
 
 def seeds(everyday, long):
@@ -43,28 +45,13 @@ def broadcasts(request, monkeypatch):
 
 def check(case, seed=None):
     """Run the case, and return its last status."""
-    handle = case.pipeline.start()
-    problem = case.wrong(handle.result(WAIT_S), handle.counters)
+    problem, handle = case.run(WAIT_S)
     assert problem is None, f"seed {seed}: {problem}"
     return handle._monitor.status()
 
 
-@seeds(1, 3)
-def test_with_a_seed(server, broadcasts, seeds):
-    """The places that items carry change no result."""
-    for seed in seeds:
-        case = draw_case(server, 2 * seed + broadcasts)
-        check(case._replace(pipeline=server.read(case.pipeline, options=Options(seed=1))), seed)
-
-
-@seeds(1, 3)
-def test_with_a_cache(server, broadcasts, seeds):
-    """The second run gets the counters of the first from the cache."""
-    for seed in seeds:
-        case = draw_case(server, 2 * seed + broadcasts)
-        cached = case._replace(pipeline=server.read(case.pipeline, options=Options(cache=True)))
-        check(cached, seed)
-        check(cached, seed)
+def test_the_cases_have_all_combinations_of_options():
+    assert len({draw_options(seed) for seed in range(160)}) == 2 ** len(OPTIONS)
 
 
 @seeds(10, 70)
@@ -116,7 +103,7 @@ def test_on_a_ring(seeds):
 def test_with_spilling(server, seeds):
     spilled_bytes = 0
     for seed in seeds:
-        case = draw_case(server, 2000 + seed, sizes=(40, 3000))
+        case = draw_case(server, 2000 + seed, (40, 3000), SIMULATED)
         plan = replace(draw_plan(3 * seed), acts=(), nodes=3, slots=1, splits=2, heavy=False)
         verdict, work = simulate_case(case, plan, full_memory)
         assert verdict.violation is None, f"seed {seed}: {verdict.violation}"
@@ -138,7 +125,7 @@ def test_a_join_and_a_sort_of_more_than_the_memory_of_workers(server):
 
 def simulate_seed(server, seed):
     """With an odd seed, workers have no memory to spare, so joins are shuffled."""
-    case, plan = draw_case(server, seed, SMALL), draw_plan(seed, cancels=True)
+    case, plan = draw_case(server, seed, SMALL, SIMULATED), draw_plan(seed, cancels=True)
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 
@@ -152,7 +139,9 @@ def test_in_the_simulator_with_faults(server, seeds):
 @seeds(3, 15)
 def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds):
     for seed in seeds:
-        verdict, _ = simulate_case(draw_case(server, seed, SMALL), with_restarts(draw_plan(seed)))
+        verdict, _ = simulate_case(
+            draw_case(server, seed, SMALL, SIMULATED), with_restarts(draw_plan(seed))
+        )
         assert verdict.violation is None, f"seed {seed}"
 
 

@@ -3,6 +3,9 @@
 Items are (key, number) pairs. Every function counts its calls, so the counters of a run show
 whether it was called once for each item. The number of calls is None if it is unknown: before a
 ``limit``, and before a ``persist``, which is a job of its own.
+
+Each pipeline also draws its options: a cache, a seed, ``on_bad_record`` with functions that fail
+for some items, and limits for the calls of some steps.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from importlib.util import find_spec
 from statistics import median
 from typing import Any, NamedTuple
 
-from map_reduce import counter, reducers
+from map_reduce import Options, Retry, counter, reducers
 
 STEPS_MAX = 8
 ITEMS_MAX = 4000
@@ -21,16 +24,32 @@ JOINS = ("inner", "left", "right", "outer", "semi", "anti")
 FORMATS = (None, "arrow", None, "arrow", "pandas", "arrow", "polars")
 """Those of batches, by the seed. Workers take long to import the last two libraries."""
 
+OPTIONS = ("cache", "seed", "on_bad_record", "limits")
+LIMITS = ({"concurrency": 3}, {"retry": Retry(2, backoff_s=0)}, {"rate": "100000/s"}, {})
+LEFT_OUT = "left out by "
+"""Begins the names in ``Case.calls`` that count a step's bad records."""
+
 
 class Case(NamedTuple):
-    """A pipeline, its items, whether their order is specified, and the calls of its functions."""
+    """A pipeline, its items, whether their order is specified, the calls of its functions, and the
+    names of its options."""
 
     pipeline: Any
     items: list
     is_ordered: bool
     calls: dict
+    options: tuple = ()
 
-    def wrong(self, items, counters):
+    def run(self, wait_s):
+        """Run it, and with a cache once more. Return what is wrong, or None, and the handle."""
+        for _ in range(1 + ("cache" in self.options)):
+            handle = self.pipeline.start()
+            items = handle.result(wait_s)
+            if problem := self.wrong(items, handle.counters, handle.skipped_total):
+                return f"with the options {self.options}: {problem}", handle
+        return None, handle
+
+    def wrong(self, items, counters, skipped=0):
         """Return what is wrong with the outcome of a run, or None."""
         if Counter(items) != Counter(self.items):
             missing = [*Counter(self.items) - Counter(items)]
@@ -38,16 +57,27 @@ class Case(NamedTuple):
             return f"missing: {missing[:5]}, extra: {extra[:5]}\n{self.pipeline}"
         if self.is_ordered and items != self.items:
             return f"the items are in another order\n{self.pipeline}"
-        calls = {name: count for name, count in self.calls.items() if count}
+        bad = [count for name, count in self.calls.items() if name.startswith(LEFT_OUT)]
+        if None not in bad and skipped != sum(bad):
+            return f"{skipped} records were left out, not {sum(bad)}\n{self.pipeline}"
+        calls = {name: n for name, n in self.calls.items() if n and not name.startswith(LEFT_OUT)}
         counters = {name: n for name, n in counters.items() if self.calls.get(name, 0) is not None}
         if counters != calls:
             return f"the calls are {counters}, not {calls}\n{self.pipeline}"
         return None
 
 
-def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600)):
-    """Return the case of a seed. Its inputs have some of these sizes."""
-    return _Drawer(server, seed, sizes).draw()
+def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600), options=OPTIONS):
+    """Return the case of a seed. It has some of these options, and its inputs some of the sizes."""
+    chosen = draw_options(seed, options)
+    return _Drawer(server, seed, sizes, chosen).draw()._replace(options=chosen)
+
+
+def draw_options(seed, options=OPTIONS):
+    """A quarter of the cases has none, because options switch off much of the planner's tuning."""
+    draw = random.Random(f"options {seed}")
+    share = draw.choice((0, 0.3, 0.5, 0.7))
+    return tuple(name for name in options if draw.random() < share)
 
 
 def counted(name, function):
@@ -56,6 +86,10 @@ def counted(name, function):
         return function(*arguments)
 
     return call
+
+
+def flat_map(function, items):
+    return [new for item in items for new in function(item)]
 
 
 def group(items):
@@ -111,8 +145,13 @@ def unmerge(row):
 
 
 class _Drawer:
-    def __init__(self, server, seed, sizes):
-        self.server, self.sizes = server, sizes
+    def __init__(self, server, seed, sizes, options):
+        self.server, self.sizes, self.chosen = server, sizes, options
+        self.options = Options(
+            cache="cache" in options,
+            seed=seed if "seed" in options else None,
+            on_bad_record="skip" if "on_bad_record" in options else "fail",
+        )
         self.random = random.Random(seed)
         format = FORMATS[seed % len(FORMATS)]
         self.format = format if all(map(find_spec, ("pyarrow", "pandas", "polars"))) else None
@@ -122,6 +161,8 @@ class _Drawer:
     def draw(self):
         kinds = [name for name in dir(self) if name.startswith("step_")]
         kinds += ["step_join"] * 3 + ["step_sort", "step_concat"]
+        if not {"on_bad_record", "limits"}.isdisjoint(self.chosen):
+            kinds += ["step_map", "step_filter", "step_flat_map"] * 2
         case = self.read()
         for number in range(self.random.randint(1, STEPS_MAX)):
             kind = self.random.choice(kinds)
@@ -136,7 +177,7 @@ class _Drawer:
         keys = [*range(draw.choice((3, 30, size + 1)))]
         keys += [None] * draw.choice((0, 1, len(keys))) + [1] * draw.choice((0, len(keys)))
         items = [(draw.choice(keys), draw.randrange(1000)) for _ in range(size)]
-        self.cases.append(Case(self.server.read(items), items, True, {}))
+        self.cases.append(Case(self.server.read(items, options=self.options), items, True, {}))
         return self.cases[-1]
 
     def other(self):
@@ -151,13 +192,39 @@ class _Drawer:
     def counted(self, function):
         return counted(self.name, function)
 
+    def limits(self):
+        return self.random.choice(LIMITS) if "limits" in self.chosen else {}
+
+    def on_each_item(self, case, method, function, apply):
+        """The case after ``map``, ``filter`` or ``flat_map``. ``apply`` does that to a list.
+
+        A bad record takes along all that its stage has made of it, so a step that fails begins one.
+        """
+        divisor = self.random.choice((0, 3, 11)) if "on_bad_record" in self.chosen else 0
+        call = self.counted(function)
+
+        def is_bad(item):
+            return divisor and item[1] % divisor == 1
+
+        def checked(item):
+            if is_bad(item):
+                raise ValueError("a bad record")
+            return call(item)
+
+        good = [item for item in case.items if not is_bad(item)]
+        source = case.pipeline.rebalance() if divisor and len(self.cases) > 1 else case.pipeline
+        pipeline = getattr(source, method)(checked, **self.limits())
+        after = self.then(case, pipeline, apply(function, good), calls=len(good))
+        left_out = {LEFT_OUT + self.name: len(case.items) - len(good)}
+        return after._replace(calls=after.calls | left_out)
+
     def step_map(self, case):
         keys = self.random.choice((2, 7, 500))
 
         def rekey(item):
             return item[1] % keys or None, digest((item[0] or 0, item[1]))
 
-        return self.then(case, case.pipeline.map(self.counted(rekey)), map(rekey, case.items))
+        return self.on_each_item(case, "map", rekey, map)
 
     def step_filter(self, case):
         divisor = self.random.choice((1, 2, 5, 5, 5))
@@ -165,14 +232,13 @@ class _Drawer:
         def keep(item):
             return item[1] % divisor
 
-        return self.then(case, case.pipeline.filter(self.counted(keep)), filter(keep, case.items))
+        return self.on_each_item(case, "filter", keep, filter)
 
     def step_flat_map(self, case):
         def spread(item):
             return [(item[0], item[1] + n) for n in range(item[1] % 4)]
 
-        items = [new for item in case.items for new in spread(item)]
-        return self.then(case, case.pipeline.flat_map(self.counted(spread)), items)
+        return self.on_each_item(case, "flat_map", spread, flat_map)
 
     def step_map_batches(self, case):
         name, size = self.name, self.random.choice((1, 7, 1000))
@@ -184,7 +250,7 @@ class _Drawer:
 
         items = [(key, number + 1) for key, number in case.items]
         if self.format is None:
-            return self.then(case, case.pipeline.map_batches(shift, size=size), items)
+            return self.then(case, case.pipeline.map_batches(shift, size, **self.limits()), items)
 
         def shift_frame(frame):
             import pyarrow as pa
