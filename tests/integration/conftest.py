@@ -6,26 +6,29 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from memory_ring import MemoryRing
+from one_folder import folder_of_module, working_folder  # noqa: F401  # fixtures
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.cluster import Session
 from map_reduce.session.local_cluster import LocalCluster
 
-RING_SIZES = (1, 2, 3, 4, 5)
-
 
 @pytest.fixture(scope="module")
 def ring_of() -> Iterator[Callable[[int], Session]]:
-    """``ring_of(n)``: access to a ring of n nodes, for n in RING_SIZES.
+    """``ring_of(n)``: access to a ring of n nodes, which starts when it is first asked for.
 
     The rings end with the module, because their upkeep would slow down all later tests.
     """
     rings: dict[int, MemoryRing] = {}
-    try:
-        for size in RING_SIZES:
+
+    def access_to(size: int) -> Session:
+        if size not in rings:
             rings[size] = MemoryRing(size, cluster=ClusterConfig())
-        yield lambda size: rings[size].access
+        return rings[size].access
+
+    try:
+        yield access_to
     finally:
         for ring in rings.values():
             ring.close()

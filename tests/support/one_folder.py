@@ -1,0 +1,32 @@
+"""Fixtures that give all tests of a module the same working folder.
+
+A node starts another fork server whenever the script's working folder has changed. So beside a
+shared node, ``working_folder`` is much cheaper than a change into ``tmp_path``.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+
+@pytest.fixture(scope="module")
+def folder_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    folder = tmp_path_factory.mktemp("work")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        yield folder
+
+
+@pytest.fixture
+def working_folder(folder_of_module: Path) -> Path:
+    """The folder in which the test runs. It is empty at first."""
+    for path in folder_of_module.iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    return folder_of_module
