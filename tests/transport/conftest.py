@@ -8,7 +8,6 @@ import marshal
 import pickle
 import socket
 import sys
-import threading
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -82,21 +81,6 @@ def transport() -> Iterator[Callable[..., PyroTransport]]:
             return made
 
         yield make
-
-
-@pytest.fixture
-def until() -> Callable[[Callable[[], bool]], None]:
-    """Waits for what has no event of its own."""
-
-    def wait(condition: Callable[[], bool]) -> None:
-        pause = threading.Event()
-        for _ in range(int(PATIENCE_S / 0.01)):
-            if condition():
-                return
-            pause.wait(0.01)
-        pytest.fail("it did not come about")
-
-    return wait
 
 
 @pytest.fixture

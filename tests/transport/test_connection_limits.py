@@ -21,8 +21,8 @@ from pyro_by_hand import (
     Hands,
     Node,
     Transports,
-    Until,
 )
+from waiting import eventually
 
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Done
@@ -79,13 +79,13 @@ def never_reads_its_replies(hand: Hand) -> None:
     ids=lambda behave: behave.__name__,
 )
 def test_idle_connections_beyond_the_limit_block_no_caller(
-    node: Node, hands: Hands, until: Until, behave: Callable[[Hand], None]
+    node: Node, hands: Hands, behave: Callable[[Hand], None]
 ) -> None:
     for _ in range(5 * FEW):
         behave(hands(node.address))
-    until(lambda: node.threads() >= FEW)
+    eventually(lambda: node.threads() >= FEW)
     node.assert_unharmed()
-    until(lambda: node.threads() <= FEW)
+    eventually(lambda: node.threads() <= FEW)
 
 
 def test_reset_after_garbage_while_the_pool_is_full(node: Node, hands: Hands) -> None:
@@ -99,14 +99,14 @@ def test_reset_after_garbage_while_the_pool_is_full(node: Node, hands: Hands) ->
 
 
 def test_resets_while_every_handler_is_at_work(
-    node: Node, client: PyroTransport, hands: Hands, until: Until
+    node: Node, client: PyroTransport, hands: Hands
 ) -> None:
     node.pause.clear()
     busy = [hands(node.address) for _ in range(FEW)]
     for hand in busy:
         hand.greet()
         hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-    until(lambda: len(node.handled) == FEW)
+    eventually(lambda: len(node.handled) == FEW)
     for number in range(200):
         hand = hands(node.address)
         hand.send(b"\xff" * (number % 25))
@@ -124,7 +124,6 @@ def test_resets_while_every_handler_is_at_work(
 def test_a_connection_that_finds_no_memory_does_not_affect_others(
     node: Node,
     hands: Hands,
-    until: Until,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -139,46 +138,44 @@ def test_a_connection_that_finds_no_memory_does_not_affect_others(
     monkeypatch.setattr(ConnectionServer, "_admit", admit)
     for _ in range(3):
         assert hands(node.address).receive() == b""
-    until(lambda: caplog.text.count("a connection could not be accepted") == 3)
+    eventually(lambda: caplog.text.count("a connection could not be accepted") == 3)
     node.assert_unharmed()
 
 
 def test_a_process_out_of_descriptors_accepts_again_later(
-    node: Node, until: Until, caplog: pytest.LogCaptureFixture
+    node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with socket.socket() as newcomer:
         resource.setrlimit(resource.RLIMIT_NOFILE, (newcomer.fileno() + 1, hard))
         try:
             newcomer.connect((node.address.host, node.address.port))
-            until(lambda: "cannot accept a connection" in caplog.text)
+            eventually(lambda: "cannot accept a connection" in caplog.text)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     node.assert_unharmed()
 
 
-def test_a_connection_that_has_its_reply_counts_as_idle(
-    node: Node, client: PyroTransport, until: Until
-) -> None:
+def test_a_connection_that_has_its_reply_counts_as_idle(node: Node, client: PyroTransport) -> None:
     client.call(node.address, PING_REQUEST, PATIENCE_S)
-    until(lambda: node.stages() == [ConnectionStage.IDLE])
+    eventually(lambda: node.stages() == [ConnectionStage.IDLE])
 
 
 def test_a_working_connection_is_kept_and_the_longest_idle_one_closed(
-    node: Node, hands: Hands, until: Until
+    node: Node, hands: Hands
 ) -> None:
     node.pause.clear()
     working = hands(node.address)
     working.greet()
     working.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-    until(lambda: len(node.handled) == 1)
+    eventually(lambda: len(node.handled) == 1)
     sending = hands(node.address)
     half_a_request(sending)
-    until(lambda: ConnectionStage.RECEIVING in node.stages())
+    eventually(lambda: ConnectionStage.RECEIVING in node.stages())
     idle = [hands(node.address) for _ in range(FEW - 2)]
     for number, hand in enumerate(idle, 1):
         hand.greet()
-        until(lambda expected=number: node.stages().count(ConnectionStage.IDLE) == expected)  # type: ignore[misc]
+        eventually(lambda expected=number: node.stages().count(ConnectionStage.IDLE) == expected)  # type: ignore[misc]
     quiet = hands(node.address)
     assert idle[0].receive() == b""  # it made room for the quiet one
     hands(node.address).greet()

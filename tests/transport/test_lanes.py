@@ -6,6 +6,7 @@ import logging
 import threading
 
 import pytest
+from waiting import eventually
 
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.lanes import LaneExecutor
@@ -175,9 +176,7 @@ def test_when_closed_nothing_more_begins_and_no_thread_is_left(lanes_of):
     calls.await_begun("a1")
     closer = threading.Thread(target=lanes.close)
     closer.start()
-    pause = threading.Event()
-    while not lanes._closed:
-        assert not pause.wait(0.001)
+    eventually(lambda: lanes._closed)
     calls.end("a1")
     closer.join(WAIT_S)
     lanes.run(A, pytest.fail)

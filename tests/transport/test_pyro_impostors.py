@@ -26,6 +26,7 @@ from pyro_by_hand import (
     greet_well,
     prove_as_daemon,
 )
+from waiting import take_time
 
 from map_reduce.errors import ProtocolError, Unreachable
 from map_reduce.messages import Done, Piece, Request
@@ -128,10 +129,9 @@ def test_an_honest_answer_by_hand_is_taken(client: PyroTransport, impostor: Impo
 
 def trickle(data: bytes) -> Callable[[socket.socket], None]:
     def behave(sock: socket.socket) -> None:
-        pause = threading.Event()
         for place in range(len(data)):
             sock.sendall(data[place : place + 1])
-            pause.wait(0.01)
+            take_time(0.01)
 
     return behave
 

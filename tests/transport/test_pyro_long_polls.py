@@ -23,9 +23,9 @@ from pyro_by_hand import (
     Hands,
     Impostor,
     Transports,
-    Until,
     greet_well,
 )
+from waiting import eventually
 
 from map_reduce.errors import ProtocolError, Unreachable
 from map_reduce.jobs.master.changes import ChangeListeners
@@ -88,7 +88,6 @@ def test_the_node_shows_that_it_is_there_and_then_answers(
 def test_a_caller_that_goes_is_held_no_longer(
     holding: HoldingNode,
     hands: Hands,
-    until: Until,
     monkeypatch: pytest.MonkeyPatch,
     leave: Callable[[Hand], None],
 ) -> None:
@@ -96,14 +95,14 @@ def test_a_caller_that_goes_is_held_no_longer(
     hand = hands(holding.address)
     hand.greet()
     hand.send(ASKED)
-    until(lambda: len(holding.holds._open) == 1)
+    eventually(lambda: len(holding.holds._open) == 1)
     leave(hand)
-    until(lambda: not holding.holds._open)
+    eventually(lambda: not holding.holds._open)
     assert not holding.changes._waiting
 
 
 def test_those_that_are_held_take_no_room_from_others_and_are_not_given_up_for_them(
-    hands: Hands, transport: Transports, until: Until, monkeypatch: pytest.MonkeyPatch
+    hands: Hands, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More than there may be connections otherwise, all from one address."""
     monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", LONG_S)  # only replies are to come
@@ -129,9 +128,9 @@ def test_those_that_are_held_take_no_room_from_others_and_are_not_given_up_for_t
 
     node.serve(handle, holds.to_hold)
     held = [asking(ASKED) for _ in range(FEW)]
-    until(lambda: len(holds._open) == FEW)
+    eventually(lambda: len(holds._open) == FEW)
     held += [asking(ASKED) for _ in range(FEW)]
-    until(lambda: len(holds._open) == 2 * FEW)
+    eventually(lambda: len(holds._open) == 2 * FEW)
     busy = [asking(ASKED_AT_WORK) for _ in range(FEW)]
     for _ in range(FEW):
         assert at_work.acquire(timeout=PATIENCE_S)

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from certificate_folders import make_folder
+from waiting import eventually
 
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
 from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
@@ -171,33 +172,31 @@ def test_connections_are_kept_and_used_again(client: PyroTransport, node: Node) 
     assert connection_threads(address) == 2
 
 
-def test_only_so_many_connections_are_kept(
-    node: Node, transport: Transports, until: Callable[..., None]
-) -> None:
+def test_only_so_many_connections_are_kept(node: Node, transport: Transports) -> None:
     client = transport(idle_connections_max=2)
     addresses = [node("here") for _ in range(4)]
     for address in addresses:
         client.call(address, PING, PATIENCE_S)
-    until(lambda: [*map(connection_threads, addresses)] == [0, 0, 1, 1])
+    eventually(lambda: [*map(connection_threads, addresses)] == [0, 0, 1, 1])
 
 
 def test_a_connection_that_is_idle_for_too_long_is_closed(
-    node: Node, transport: Transports, until: Callable[..., None]
+    node: Node, transport: Transports
 ) -> None:
     client = transport(idle_s_max=0.0)
     address = node("here")
     for _ in range(3):
         client.call(address, PING, PATIENCE_S)
-        until(lambda: connection_threads(address) == 0)
+        eventually(lambda: connection_threads(address) == 0)
 
 
 def test_a_connection_that_the_peer_dropped_as_idle_is_replaced(
-    client: PyroTransport, node: Node, until: Callable[..., None]
+    client: PyroTransport, node: Node
 ) -> None:
     address = node("here", limits=ConnectionLimits(idle_s_max=0.05))
     for request in (PING, PIECE, PING, PIECE):
         assert client.call(address, request, PATIENCE_S) == No("here")
-        until(lambda: connection_threads(address) == 0)
+        eventually(lambda: connection_threads(address) == 0)
 
 
 def test_a_connection_that_the_peer_ended_is_not_used_again(

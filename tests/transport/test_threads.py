@@ -6,18 +6,9 @@ import logging
 import threading
 
 import pytest
+from waiting import eventually
 
 from map_reduce.transport.threads import DaemonThreadPool, PeriodicThread
-
-
-def until(condition):
-    """Wait for it, at most 10 seconds."""
-    pause = threading.Event()
-    for _ in range(10_000):
-        if condition():
-            return
-        pause.wait(0.001)
-    raise AssertionError("it did not come about")
 
 
 def test_calls_run_at_the_same_time_up_to_the_bound():
@@ -83,7 +74,9 @@ def test_idle_threads_are_used_before_new_ones_are_started():
         done = threading.Event()
         threads.run(done.set)
         assert done.wait(10)
-        until(lambda: threads._outstanding == 0)  # it is idle a moment after the call has ended
+        eventually(
+            lambda: threads._outstanding == 0
+        )  # it is idle a moment after the call
     assert len([t for t in threading.enumerate() if t.name.startswith("pool-y")]) == 1
     threads.close()
 
@@ -96,7 +89,7 @@ def test_a_call_never_waits_behind_a_blocked_one_while_threads_are_to_be_had():
         threads.run(ran.set)
         assert ran.wait(10)
         go.set()
-        until(lambda: threads._outstanding == 0)
+        eventually(lambda: threads._outstanding == 0)
     threads.close()
 
 
