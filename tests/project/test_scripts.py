@@ -87,11 +87,12 @@ def test_help_prints_the_usage(path: str) -> None:
 
 def test_ci_names_its_steps_and_refuses_others() -> None:
     lines = run(ROOT / ".ci/run", "--list").stdout.splitlines()
-    usual = {line.split()[0] for line in lines if "only if named" not in line}
-    assert {line.split()[0] for line in lines} - usual == {"ray", "spark", "slow"}
+    usual = {line.split()[0] for line in lines if "with --all" not in line}
     metadata = (ROOT / "pyproject.toml").read_text()
-    versions = {f"python-{version}" for version in re.findall(r"Python :: (3\.\d+)", metadata)}
-    assert {"tests", "dask", *versions} <= usual
+    versions = sorted(f"python-{one}" for one in re.findall(r"Python :: (3\.\d+)", metadata))
+    assert {"tests", "containers", "clone", versions[0], versions[-1]} <= usual
+    assert {"dask", "ray", "spark", "slow", *versions} <= {line.split()[0] for line in lines}
+    assert "slow" not in usual
     refused = run(ROOT / ".ci/run", "tests", "nonsense")
     assert refused.returncode == 1
     assert "there is no step nonsense" in refused.stderr
