@@ -72,7 +72,9 @@ def name_functions(
         definition, bound = _find_users_function(functions[role])
         module, title = str(getattr(definition, "__module__", "builtins")), definition.__qualname__
         if folder is None and module.partition(".")[0] in (THIS_LIBRARY, *sys.stdlib_module_names):
+            family.append(_digest_value(functions[role]))
             continue
+        family.append(digest_literal((role, _list_seeds(functions[role]))))
         titles.append(f"`{title}`")
         values |= {f"{label} of `{title}`": value for label, value in bound.items()}
         if title.endswith("<lambda>"):  # its code is all that it has of a name
@@ -104,6 +106,13 @@ def _find_users_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any
             if not _is_of_library(found[0]):
                 return found
     return definition, values
+
+
+def _list_seeds(value: Any) -> list[int]:
+    """Return the seeds in a wrapper of this library. With another seed, answers are not right."""
+    definition, values = _take_apart(value)
+    own = (one for one in values.values() if _is_of_library(type(one)))
+    return [one.seed for one in own if hasattr(one, "seed")] if _is_of_library(definition) else []
 
 
 def _is_of_library(definition: Any) -> bool:
