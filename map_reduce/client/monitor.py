@@ -28,7 +28,6 @@ from map_reduce.errors import (
     JobLostError,
     JobTimeoutError,
     Refused,
-    Unreachable,
 )
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, FeedJob, JobStatus, StreamPosition
 from map_reduce.session.cluster import Session
@@ -177,8 +176,7 @@ class JobMonitor:
         Raises:
             JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``, or when
                 another thread has set ``stop``.
-            JobLostError: the job's nodes have been gone for too long, or the session was closed.
-            Unreachable: the job's nodes have been slow for too long.
+            JobLostError: no node has answered for too long, or the session was closed.
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         # The reader of a stream waits in short turns, so their troubles add up.
@@ -227,14 +225,14 @@ class JobMonitor:
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
 
-    def _outage_error(self, outage: Outage, cause: Exception) -> JobLostError | Unreachable:
+    def _outage_error(self, outage: Outage, cause: Exception) -> JobLostError:
         text = f"job {self._job_id} could not be reached for {outage.length_s:.0f} s ({cause})"
         if not outage.is_due_to_slow_nodes:
             return JobLostError(text)
-        return Unreachable(
-            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and the job "
-            "is not lost. Check the load of their machines; `map-reduce ring` shows which of them "
-            "answer"
+        return JobLostError(
+            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and can "
+            "still have it. Check the load of their machines; `map-reduce ring` shows which of "
+            "them answer"
         )
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:

@@ -112,7 +112,8 @@ def test_a_script_waits_for_slow_nodes_and_says_so_once(session, nodes, caplog, 
 @pytest.mark.parametrize("step", [submit, wait, fetch])
 def test_the_wait_for_slow_nodes_has_an_end(session, nodes, step):
     nodes.slow_until_s = math.inf
-    with pytest.raises(Unreachable, match="no reply" if step is fetch else "overloaded"):
+    kind = JobLostError if step is wait else Unreachable
+    with pytest.raises(kind, match="no reply" if step is fetch else "overloaded"):
         step(session)
     assert SLOW_S_MAX <= nodes.now_s < SLOW_S_MAX + CLUSTER_SILENT_S
 
