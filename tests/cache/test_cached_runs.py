@@ -197,10 +197,28 @@ class EditsAndRuns(RuleBasedStateMachine):
         self.run()
 
 
-TestEditsAndRuns = EditsAndRuns.TestCase
+TestEditsAndRuns = pytest.mark.slow(EditsAndRuns.TestCase)
 TestEditsAndRuns.settings = settings(
     max_examples=max(1, settings().max_examples // 16), stateful_step_count=8
 )
+
+
+def test_each_kind_of_edit_once():
+    edits = EditsAndRuns()
+    try:
+        edits.first_run()
+        edits.write_or_append(name="c", count=2, bad=True, mode="a")
+        edits.rewrite_with_the_same_size_and_time()
+        edits.rotate(name="b")
+        edits.edit_code(part="offset", value=2)
+        edits.edit_what_map_does_not_use(reduce="also kept", slots=1, more=1)
+        edits.edit_what_map_does_not_use(reduce="sum", slots=3, more=0)
+        edits.edit_code(part="factor", value=2)
+        edits.edit_what_map_does_not_use(reduce="max", slots=2, more=0)
+        edits.kill_and_resume(name="d", at=1)
+        edits.damage_an_entry(number=0, truncates=False)
+    finally:
+        edits.teardown()
 
 
 def test_the_report_says_what_was_reused_and_why_not(tmp_path):

@@ -25,6 +25,12 @@ from map_reduce.messages.cache import derive_key
 A, B = map(derive_key, "ab")
 
 
+@pytest.fixture(autouse=True)
+def _quick_sync(monkeypatch):
+    """The look for leftovers waits for the thread that synchronises entries."""
+    monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)
+
+
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
@@ -87,7 +93,6 @@ def test_entries_and_their_names_reach_the_disk_even_after_an_error(folder, monk
         synced.put(path)
         raise FileNotFoundError
 
-    monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)
     monkeypatch.setattr(delayed_sync, "sync_path", sync_path)
     store, keys = FolderStore(folder, 1), folder / "entries-1/keys"
     for key in (A, B):

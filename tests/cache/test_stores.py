@@ -1,13 +1,12 @@
 """What both stores of the cache promise, and what a ring adds to that."""
 
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from waiting import eventually
 
 from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.cache import ring_index
+from map_reduce.cache import delayed_sync, ring_index
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli.entry_point import main
@@ -31,8 +30,9 @@ def shares_a_ring():
 
 
 @pytest.fixture(params=["folder", pytest.param("ring", marks=pytest.mark.long)])
-def store(request, tmp_path):
+def store(request, tmp_path, monkeypatch):
     if request.param == "folder":
+        monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)  # its thread is waited for at the end
         yield FolderStore(tmp_path / "cache", 4)
     else:
         with request.getfixturevalue("ring").access() as session:
@@ -62,14 +62,6 @@ def read(tmp_path):
         return {(entry.key, entry.name): store.read(entry) for entry in entries}
 
     return read
-
-
-def until(condition):
-    """Nodes evict at intervals, and send no news of it."""
-    deadline_s = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline_s
-        threading.Event().wait(0.05)
 
 
 @pytest.mark.usefixtures("shares_a_ring")
@@ -111,7 +103,7 @@ class TestBothStores:
             assert put(store, key, "n", bytes(1_500_000), key)
         store.find([A])
         assert put(store, C, "n", bytes(1_500_000), C)
-        until(lambda: len(store.listing().jobs) == 2)
+        eventually(lambda: len(store.listing().jobs) == 2)  # nodes evict at intervals
         assert {*store.find([A, B, C])} == {A, C}
 
     def test_threads_store_at_once(self, store, put, read):

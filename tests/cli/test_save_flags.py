@@ -9,8 +9,7 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def _files(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def _files(working_folder):
     Path("t.csv").write_text("city,n\nRome,1\nOslo,2\n")
 
 

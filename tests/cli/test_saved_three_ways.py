@@ -17,8 +17,7 @@ SUMS = "sales.csv --map \"fields('city', number='amount')\" --sort"
 
 
 @pytest.fixture(autouse=True)
-def sales(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def sales(working_folder):
     Path("sales.csv").write_text("city,amount\nRome,10\nOslo,20\nRome,5\n")
 
 

@@ -113,8 +113,7 @@ def test_a_stored_conversion_that_has_only_its_first_field_works():
 
 
 @pytest.fixture
-def _files(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def _files(working_folder):
     Path("seats.csv").write_text("Line,row,line no,time,n\nA,1,7,am,9\nA,2,7,am,5\nB,2,8,pm,10\n")
     Path("seats.jsonl").write_text('{"n": 1, "line": "A"}\n')
     Path("gaps.csv").write_text("k,n\na,\na,007\na,NA\na,5\na,5\n")

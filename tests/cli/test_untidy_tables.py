@@ -10,8 +10,7 @@ from map_reduce.cli.query_steps import NumeralsInOrder
 
 
 @pytest.fixture(autouse=True)
-def _files(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def _files(working_folder):
     Path("units.csv").write_text('city,"Price ($, net)",km/h,2023-24\nA,10,1,7\nA,5,1,8\n')
     Path("months.csv").write_text("month,n\n10,9\n2,100\n2,N/A\n10,?\n1,3\n")
     Path("calls.jsonl").write_text('{"ms": 30, "user": {"id": 1}}\n{"ms": 9, "user": {}}\n{}\n')

@@ -5,23 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import threading
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from unittest import mock
 
 import psutil
 from engines_here import end_java, need, need_ray
+from waiting import eventually
 
 WAIT_S = 240
-
-
-def wait_until(condition):
-    until_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < until_s
-        threading.Event().wait(0.02)
 
 
 def meet(server, folder, count):
@@ -29,8 +21,7 @@ def meet(server, folder, count):
 
     def wait_for_others(number, item):
         (folder / str(os.getpid())).touch()
-        while len(os.listdir(folder)) < count:
-            threading.Event().wait(0.02)
+        eventually(lambda: len(os.listdir(folder)) >= count, WAIT_S)
         return [(0, 1)]
 
     return server.startup(range(200), wait_for_others, lambda key, ones: sum(ones))

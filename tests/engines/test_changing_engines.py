@@ -7,8 +7,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from changing_engines import CHANGING, WAIT_S, dask_cluster, meet, spark_session, wait_until
+from changing_engines import CHANGING, WAIT_S, dask_cluster, meet, spark_session
 from engines_here import Threads
+from waiting import eventually
 
 from map_reduce import ServerInterface
 from map_reduce.engines import EngineCall, Slice, host, opening, size
@@ -45,7 +46,6 @@ EXPECTED = {key: [*range(key, RECORDS, 7)] for key in range(7)}
 
 
 @pytest.mark.engines
-@pytest.mark.real_time("the engine has to notice that its worker was killed")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
 def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monkeypatch):
@@ -53,8 +53,7 @@ def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monk
 
     def wait_for_the_kill():
         reducing.touch()
-        while not killed.exists():
-            threading.Event().wait(0.02)
+        eventually(killed.exists, 2 * WAIT_S)
 
     # The first worker comes when the user is told that there is none.
     monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
@@ -62,8 +61,8 @@ def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monk
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         job = start_large_job(server, wait_for_the_kill)
         cluster.add_worker()
-        wait_until(reducing.exists)
-        wait_until(lambda: server._session.capacity()[0] == 2)
+        eventually(reducing.exists, WAIT_S)
+        eventually(lambda: server._session.capacity()[0] == 2, WAIT_S)
         cluster.kill_worker()
         killed.touch()
         assert job.result(WAIT_S) == EXPECTED
@@ -119,7 +118,7 @@ def test_slots_that_come_later_are_used(tmp_path):
     engine.slots, engine.slots_per_process, engine.threads = 0, 6, ThreadPoolExecutor(6)
     with ServerInterface(engine, quiet=True) as server:
         engine.slots = 6
-        wait_until(lambda: server._session.capacity()[0] == 6)
+        eventually(lambda: server._session.capacity()[0] == 6, WAIT_S)
         assert meet(server, tmp_path, 6).result(WAIT_S) == {0: 200}
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import threading
 
 import pytest
 from engines_here import ENGINES, REAL
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from random_pipelines import draw_case
+from waiting import eventually, hang
 
 from map_reduce import Options, ServerInterface, counter, reducers
 from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
@@ -136,17 +136,17 @@ def test_a_crash_is_reported_with_its_record(engine):
         engine.startup(range(64), crash, add).result(WAIT_S)
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_record_has_so_much_time_and_memory(engine):
     def takes_for_ever(number, item):
         if item == 50:
-            threading.Event().wait()
+            hang()
         return [(1, 1)]
 
     def takes_all(number, item):
         return [(1, len(bytes(1 << 30)) if item == 50 else 1)]
 
-    job = engine.startup(range(64), takes_for_ever, add, options=Options(timeout_s=2))
+    # For these functions a worker imports nothing large, which would count against the limit.
+    job = engine.startup(range(64), takes_for_ever, reducers.sum, options=Options(timeout_s=2))
     with pytest.raises(TaskTimeoutError, match="item 50"):
         job.result(WAIT_S)
     job = engine.startup(range(64), takes_all, add, options=Options(memory_mb_max=256))
@@ -157,12 +157,10 @@ def test_a_record_has_so_much_time_and_memory(engine):
 def test_cancelling_ends_what_runs(engine, tmp_path):
     def wait_for_ever(number, item):
         (tmp_path / "runs").touch()
-        threading.Event().wait()
+        hang()
 
     job = engine.startup(range(2), wait_for_ever, add)
-    pause = threading.Event()
-    while not (tmp_path / "runs").exists():
-        pause.wait(0.01)
+    eventually((tmp_path / "runs").exists)
     job.cancel()
     with pytest.raises(JobCancelledError):
         job.result(WAIT_S)

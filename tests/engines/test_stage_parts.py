@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import gc
 import os
-import threading
 import weakref
 
 import pytest
-from changing_engines import CHANGING, WAIT_S, dask_cluster, meet, wait_until
+from changing_engines import CHANGING, WAIT_S, dask_cluster, meet
 from engines_here import Threads
+from waiting import eventually
 
 from map_reduce import ServerInterface, counter
 from map_reduce.engines import Returned, opening, size
@@ -79,7 +79,7 @@ def copying(shared, _surroundings):
     engine, _ = shared
     engine.workers, engine.passed_bytes = {"a", "b"}, 0
     yield shared
-    wait_until(lambda: not engine.kept)  # all parts are released
+    eventually(lambda: not engine.kept, WAIT_S)  # all parts are released
 
 
 def pad(number):
@@ -107,15 +107,14 @@ def start_stopping(server, folder):
 
     def wait_to_go(number, item):
         (folder / f"waits-{number}").touch()
-        while not (folder / f"go-{number}").exists():
-            threading.Event().wait(0.02)
+        eventually((folder / f"go-{number}").exists, WAIT_S)
         return item
 
     # Parts of two runs would have different ranges of the random keys, and so repeat numbers.
     shuffled = server.read(range(ITEMS)).map(pay, concurrency=2).map(draw).sort()
     ordered = shuffled.map(lambda item: wait_to_go(1, item)).sort(lambda item: item[1])
     handle = ordered.map(lambda item: wait_to_go(2, item[1])).start()
-    wait_until((folder / "waits-1").exists)
+    eventually((folder / "waits-1").exists, WAIT_S)
     return handle
 
 
@@ -173,7 +172,7 @@ def test_a_failed_job_releases_its_parts(copying):
     engine, server = copying
     with pytest.raises(ZeroDivisionError):
         server.read(range(ITEMS)).map(pad).sort().map(lambda pair: 1 / 0).collect()
-    wait_until(lambda: not engine.kept)
+    eventually(lambda: not engine.kept, WAIT_S)
 
 
 def test_copies_are_made_again_when_a_worker_is_replaced(copying, tmp_path):
@@ -181,7 +180,7 @@ def test_copies_are_made_again_when_a_worker_is_replaced(copying, tmp_path):
     handle = start_stopping(server, tmp_path)
     for workers in ({"b", "c"}, {"c", "d"}):
         engine.workers = workers
-        wait_until(lambda now=workers: all(kept.holders == now for kept in engine.kept))
+        eventually(lambda now=workers: all(kept.holders == now for kept in engine.kept), WAIT_S)
     assert finish(handle, tmp_path) == 1
 
 
@@ -206,8 +205,8 @@ def test_no_job_restarts_after_a_loop_has_items(copying, monkeypatch, tmp_path, 
     run = engine.run
 
     def take_number(pair):
-        while pair[0] == ITEMS - 1 and not (tmp_path / "lost").exists():
-            threading.Event().wait(0.02)
+        if pair[0] == ITEMS - 1:
+            eventually((tmp_path / "lost").exists)
         return pair[0]
 
     def lose_running_calls(call):
@@ -246,7 +245,6 @@ def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp
 
 
 @pytest.mark.engines
-@pytest.mark.real_time("the engine has to notice that its worker was killed")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
 def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch, caplog):
@@ -260,18 +258,18 @@ def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch
         else:
             if kind == "ray":  # otherwise its head, which stays, would get the missing copies
                 cluster.add_worker()
-            wait_until(lambda: server._session.capacity()[0] == (3 if kind == "ray" else 2))
+            eventually(lambda: server._session.capacity()[0] == (3 if kind == "ray" else 2), WAIT_S)
         handle = start_stopping(server, tmp_path)
         cluster.kill_worker()
         (tmp_path / "go-1").touch()
-        wait_until((tmp_path / "waits-2").exists)
+        eventually((tmp_path / "waits-2").exists, WAIT_S)
         assert "starts again" not in caplog.text
         cluster.replace_workers()
         runs = finish(handle, tmp_path)
         assert ("starts again" in caplog.text) == (runs > 1)
         assert runs > 1 or kind == "ray"  # its head stays, and can have a copy of every part
         gc.enable()  # the errors of the engine can refer to its data in cycles
-        wait_until(lambda: gc.collect() >= 0 and not cluster.count_kept())
+        eventually(lambda: gc.collect() >= 0 and not cluster.count_kept(), WAIT_S)
 
 
 @pytest.mark.engines
@@ -286,7 +284,7 @@ def test_dask_has_two_copies_until_no_stage_needs_them(tmp_path):
         first, second = count_copies()
         assert first == second > 0
         assert finish(handle, tmp_path) == 1
-        wait_until(lambda: not cluster.scheduler.tasks)
+        eventually(lambda: not cluster.scheduler.tasks, WAIT_S)
 
 
 @pytest.mark.engines
@@ -294,6 +292,6 @@ def test_dask_is_scaled_to_no_workers_and_back(tmp_path):
     with dask_cluster(n_workers=1) as cluster, ServerInterface(cluster, quiet=True) as server:
         handle = start_stopping(server, tmp_path)
         cluster.scale(0)
-        wait_until(lambda: not cluster.scheduler.workers and not cluster.workers)
+        eventually(lambda: not cluster.scheduler.workers and not cluster.workers, WAIT_S)
         cluster.scale(1)
         assert finish(handle, tmp_path) == 2

@@ -47,14 +47,19 @@ def test_every_example_has_its_expected_output():
     assert sorted(path.stem for path in (EXAMPLES / "expected").glob("*.txt")) == NAMES
 
 
-@pytest.mark.parametrize("name", NAMES)
+def expected_of(name):
+    return (EXAMPLES / "expected" / f"{name}.txt").read_text()
+
+
+@pytest.mark.parametrize("name", sorted({*NAMES} - {"clean_posts", "simulate_queue"}))
 def test_an_example_prints_its_expected_output(name, tmp_path, request):
+    """The two others have tests of their own, which compare their output too."""
     folder = request.getfixturevalue("clone") if name in PIPELINES else tmp_path
-    assert output(name, cwd=folder) == (EXAMPLES / "expected" / f"{name}.txt").read_text()
+    assert output(name, cwd=folder) == expected_of(name)
 
 
 def test_clean_posts_saves_the_posts_with_text_in_their_order(clone):
-    output("clean_posts", cwd=clone)
+    assert output("clean_posts", cwd=clone) == expected_of("clean_posts")
     files = sorted((clone / "cleaned").iterdir())
     posts = [json.loads(line) for file in files for line in file.read_text().splitlines()]
     assert [post["id"] for post in posts] == [1, 2, 4, 5, 6, 8, 9]
@@ -84,8 +89,7 @@ def test_a_simulation_that_is_interrupted_and_resumed_prints_the_same_table(tmp_
         first.send_signal(signal.SIGINT)
         first.communicate(timeout=60)
     assert any((tmp_path / "cache").rglob("keys/*/0-*"))
-    expected = (EXAMPLES / "expected" / "simulate_queue.txt").read_text()
-    assert output("simulate_queue", cwd=tmp_path) == expected
+    assert output("simulate_queue", cwd=tmp_path) == expected_of("simulate_queue")
 
 
 STAND_IN = """

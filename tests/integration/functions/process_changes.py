@@ -17,6 +17,8 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from waiting import hang
+
 NUMBERS = range(1, 4)
 FOLDERS = dict(zip(NUMBERS, ("/", "/usr", "/dev"), strict=True))
 SIGNALS = dict(zip(NUMBERS, (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH), strict=True))
@@ -58,7 +60,7 @@ def _sizes_of_open_files() -> Iterator[int]:
 
 def _start_a_thread(number: int) -> None:
     name = f"of job {number}"
-    threading.Thread(target=threading.Event().wait, name=name, daemon=True).start()
+    threading.Thread(target=hang, name=name, daemon=True).start()
 
 
 CHANGES: dict[str, tuple[Callable[[int], Any], Callable[[], Any]]] = {

@@ -10,6 +10,7 @@ from urllib.error import HTTPError
 
 import pytest
 from counting_service import CountingService, client_of
+from waiting import eventually
 
 from map_reduce import Options, Retry, counter, origin
 from map_reduce.errors import BadRecordsError, JobCancelledError, MapError, TaskTimeoutError
@@ -72,7 +73,6 @@ def test_only_the_record_that_failed_is_called_again(server, service, client):
     assert service.calls == {number: 3 if number % 10 == 3 else 1 for number in range(50)}
 
 
-@pytest.mark.real_time("rates and waits are measured with a real clock")
 def test_the_wait_that_a_service_names_is_kept_up_to_the_bound(server, service):
     waits = {0: "0.5", 1: "86400"}
     service.answer = lambda number, count: count == 1 and (429, {"Retry-After": waits[number]})
@@ -132,7 +132,7 @@ def test_the_time_limit_is_for_each_call(server, service, client):
     assert service.calls[3] == 1
 
 
-@pytest.mark.real_time("rates and waits are measured with a real clock")
+@pytest.mark.real_time("the rate is measured from the first call, which a standstill delays")
 def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server, service):
     service.answer = lambda number, count: count == 1 and 503
     calls = server.read(range(20), options=Options(timeout_s=1.0))
@@ -157,15 +157,27 @@ def test_failures_in_a_row_are_counted_over_all_tasks(server, service):
         calls.collect()
 
 
-def test_a_job_outlasts_a_service_that_dies_and_returns(server, service):
-    retry = Retry(attempts=50, on=OSError, backoff_s=0.05, backoff_s_max=0.2)
+def test_a_job_outlasts_a_service_that_dies_and_returns(server, service, tmp_path):
+    ask, stopped, refused = client_of(service), tmp_path / "stopped", tmp_path / "refused"
+
+    def ask_and_tell(number):
+        if number == 99:  # so the job cannot end before the outage
+            eventually(stopped.exists)
+        try:
+            return ask(number)
+        except OSError:
+            refused.touch()
+            raise
+
+    retry = Retry(attempts=500, on=OSError, backoff_s=0.05, backoff_s_max=0.2)
     service.answer = lambda number, count: service.take_time(0.01)
-    job = server.read(range(300)).map(client_of(service), concurrency=5, retry=retry).start()
+    job = server.read(range(100)).map(ask_and_tell, concurrency=5, retry=retry).start()
     service.wait_for(lambda: len(service.calls) >= 20)
     service.stop()
-    threading.Event().wait(0.3)  # the length of the outage
+    stopped.touch()
+    eventually(refused.exists)
     service.start()
-    assert job.result(WAIT_S) == squares(300)
+    assert job.result(WAIT_S) == squares(100)
     assert set(service.calls.values()) == {1}
 
 
@@ -222,7 +234,7 @@ def test_with_the_cache_only_failed_and_new_records_are_called(server, service):
     assert set(service.calls - before) == {100, *range(4, 50, 9)}
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
+@pytest.mark.real_time("after a standstill, other nodes repeat the calls of a node that lives")
 def test_on_a_ring_whose_master_is_killed_limits_hold_and_few_calls_are_repeated(service):
     service.answer = lambda number, count: service.take_time(0.05)
     with ChaosCluster(3) as cluster, cluster.server() as server:

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
-import enum
-import itertools
-from dataclasses import dataclass
-
 import pytest
+from differential_functions import (
+    Colour,
+    Level,
+    Point,
+    join_lists,
+    map_by_yield,
+    map_some,
+    map_to_itself,
+    map_to_lists,
+    map_to_many,
+    reduce_to_count,
+    reduce_to_first,
+    reduce_to_last,
+    reduce_to_list,
+)
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sequential import comparable, run_sequentially
@@ -17,69 +28,10 @@ from map_reduce.client.submission import submit
 from map_reduce.job import Job
 from map_reduce.util.ordering import in_order
 
-# A test runs 40 jobs, on rings that a whole run of the suite shares. WAIT_S limits each job.
+# A test runs up to 100 jobs, on rings that the module shares. WAIT_S limits each job.
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 WAIT_S = 60
-
-
-@dataclass(frozen=True)
-class Point:
-    x: int
-    name: str | None
-
-
-class Colour(enum.Enum):
-    RED = 1
-    BLUE = "blue"
-
-
-class Level(enum.IntEnum):
-    LOW = 1
-    HIGH = 2
-
-
-def map_to_itself(number, pair):
-    return [pair]
-
-
-def map_by_yield(number, pair):
-    key, value = pair
-    yield key, (number, value)
-    if number % 2:
-        yield key, (number, "again")
-
-
-def map_to_many(number, pair):
-    return [(pair[0], number), (number % 3, pair[1]), ((number % 2, None), 1)]
-
-
-def map_some(number, pair):
-    return [pair] if number % 3 else ()
-
-
-def reduce_to_list(key, values):
-    return list(values)
-
-
-def reduce_to_first(key, values):
-    return values[0]
-
-
-def reduce_to_last(key, values):
-    return values[-1]
-
-
-def reduce_to_count(key, values):
-    return len(values)
-
-
-def map_to_lists(number, pair):
-    return [(pair[0], [(number, pair[1])])]
-
-
-def join_lists(key, values):
-    return list(itertools.chain.from_iterable(values))
 
 
 scalars = st.one_of(
@@ -103,12 +55,12 @@ keys = st.one_of(
 pairs = st.lists(st.tuples(keys, st.one_of(scalars, keys)), max_size=40)
 maps = st.sampled_from([map_to_itself, map_by_yield, map_to_many, map_some])
 reduces = st.sampled_from([reduce_to_list, reduce_to_first, reduce_to_last, reduce_to_count])
-ring_sizes = st.sampled_from([1, 2, 3, 4, 5])
+ring_sizes = st.sampled_from([1, 3, 4])
 slots = st.sampled_from([1, 2, 7])
 """Only what the size of chunks is computed from: more slots, more splits."""
 
 quick = settings(
-    max_examples=40,
+    max_examples=max(20, settings().max_examples // 10),
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )

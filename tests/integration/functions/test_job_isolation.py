@@ -96,11 +96,12 @@ def test_each_job_on_a_ring_equals_its_run_in_a_fresh_process(local_cluster, tmp
         check(server, rounds, tmp_path / "gate")
 
 
-def test_each_of_many_small_jobs_needs_one_process_for_each_slot():
+@pytest.mark.parametrize("count", [30, pytest.param(100, marks=pytest.mark.slow)])
+def test_each_of_many_small_jobs_needs_one_process_for_each_slot(count):
     with ServerInterface("embedded", slots=2, quiet=True) as server:
         jobs = [
             server.startup(range(200), lambda n, item: [(os.getpid(), 1)], lambda pid, ones: 1)
-            for _ in range(100)
+            for _ in range(count)
         ]
         processes = [job.result(120).keys() for job in jobs]
     assert max(map(len, processes)) <= 2

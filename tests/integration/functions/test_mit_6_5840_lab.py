@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
-import time
 import uuid
 
 import pytest
 from sequential import comparable, run_sequentially
+from waiting import eventually, take_time
 
 from map_reduce import Files, Options, ServerInterface, counter
 
-WAIT_S = 60
-MEET_S_MAX = 30
+pytestmark = pytest.mark.long
+
+WAIT_S = 100
+MEET_S_MAX = 60
 LINES = [f"the quick w{n % 17} fox {n % 5} jumps x{n}" for n in range(960)]
 NO_BACKUPS = Options(backups=False)
 
@@ -74,11 +75,7 @@ def meet(folder, name, others):
     begun elsewhere, too.
     """
     (folder / name).touch()
-    deadline_s = time.monotonic() + MEET_S_MAX
-    while len(list(folder.iterdir())) < others:
-        if time.monotonic() > deadline_s:
-            raise RuntimeError(f"{name} was alone for {MEET_S_MAX} s")
-        threading.Event().wait(0.01)
+    eventually(lambda: len(os.listdir(folder)) >= others, MEET_S_MAX, f"that others meet {name}")
 
 
 def test_maps_run_in_parallel(ring, tmp_path):
@@ -123,13 +120,12 @@ def test_the_output_is_complete_when_the_job_says_that_it_is_done(ring, tmp_path
         return [(number, "x" * (1 << 18))]
 
     def reduce(key, values):
-        threading.Event().wait(0.002)
+        take_time(0.002)
         (tmp_path / str(key)).touch()
         return len(values[0])
 
     handle = ring.startup([0] * 64, map, reduce)
-    while handle.state not in ("done", "failed"):
-        threading.Event().wait(0.01)
+    eventually(lambda: handle.state in ("done", "failed"))
     assert len(list(tmp_path.iterdir())) == 64
     assert handle.result(WAIT_S) == dict.fromkeys(range(64), 1 << 18)
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from waiting import eventually, hang, take_time
 
 from map_reduce import Options, Retry, ServerInterface, per_worker
 from map_reduce.errors import ConfigError, FunctionError, MapError, NoNodeError
@@ -22,10 +23,6 @@ from map_reduce.workers.pool import idle
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[3]
-
-
-def pause(seconds):
-    threading.Event().wait(seconds)
 
 
 def note(path, text):
@@ -53,7 +50,7 @@ def embedded(slots=2):
 
 def distinct(server, function, items=200, **options):
     def map_item(number, item):
-        pause(0.001)
+        take_time(0.001)
         return [(function(), 1)]
 
     job = server.startup(range(items), map_item, lambda *_: 0, options=Options(**options))
@@ -73,7 +70,7 @@ def test_a_value_lasts_for_all_tasks_and_stages_and_is_cleaned_up(tmp_path, monk
 def test_threads_share_one_set_up_and_the_scripts_value_stays_there(server):
     @per_worker
     def model():
-        pause(0.05)
+        take_time(0.05)
         return os.getpid(), threading.Lock()
 
     def use():
@@ -136,12 +133,12 @@ def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
 def test_a_set_up_has_its_own_time_limit(server):
     @per_worker
     def slow():
-        pause(1.5)
+        take_time(1.5)
         return 1
 
     @per_worker(timeout_s=0.1)
     def stuck():
-        threading.Event().wait()
+        hang()
 
     assert distinct(server, slow, 2, timeout_s=0.7) == {1}
     with pytest.raises(FunctionError, match=r"(?s)stuck took more than 0.1 s.*, in stuck"):
@@ -154,39 +151,45 @@ def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
 
     def stay(number, item):
         note(tmp_path / "began", model())
-        threading.Event().wait()
+        hang()
 
     with embedded() as server:
         with pytest.raises(MapError):
             distinct(server, lambda: model() / 0, 1)
         failed = len({line.split()[1] for line in noted(log)})
         job = server.startup([1], stay, lambda *_: 0)
-        while not (tmp_path / "began").exists():
-            pause(0.01)
+        eventually((tmp_path / "began").exists)
         job.cancel()
     assert sorted(line.split()[0] for line in noted(log)) == sorted(
         ["open", "close"] * (failed + 1)
     )
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
-def test_a_clean_up_that_hangs_or_fails_is_logged(monkeypatch, caplog):
-    monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 2.0)
+def test_a_clean_up_that_fails_is_logged_and_the_others_follow(tmp_path, caplog):
+    model = logged_model(tmp_path / "log")
+
+    @per_worker
+    def failing():
+        yield model()
+        raise OSError("gone")
+
+    with embedded() as server:
+        (pid,) = distinct(server, failing, 1)
+    assert "failing failed to clean up: OSError: gone" in caplog.text
+    assert noted(tmp_path / "log") == [f"open {pid}", f"close {pid}"]
+
+
+def test_a_clean_up_that_hangs_is_ended_and_logged(monkeypatch, caplog):
+    monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 0.2)
 
     @per_worker
     def hanging():
         yield 1
-        threading.Event().wait()
-
-    @per_worker
-    def failing():
-        yield hanging()
-        raise OSError("gone")
+        hang()
 
     with embedded() as server:
-        assert distinct(server, failing, 1) == {1}
-    assert "failing failed to clean up: OSError: gone" in caplog.text
-    assert "have not cleaned up within 2 s" in caplog.text
+        assert distinct(server, hanging, 1) == {1}
+    assert "have not cleaned up within 0.2 s" in caplog.text
 
 
 SCRIPT = """
@@ -270,7 +273,7 @@ def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
         for name in names:
             (tmp_path / name).touch(exist_ok=False)
         yield tuple(names)
-        pause(0.05)
+        take_time(0.05)
         for name in names:
             (tmp_path / name).unlink()
 

@@ -24,11 +24,10 @@ TEXTS = {"one.txt": "a b\nb c\n", "two.txt": "b\nc a\na\n"}
 
 
 @pytest.fixture
-def texts(tmp_path, monkeypatch):
+def texts(working_folder):
     """Two files, in the folder that the test runs in."""
-    monkeypatch.chdir(tmp_path)
     for name, text in TEXTS.items():
-        (tmp_path / name).write_text(text)
+        (working_folder / name).write_text(text)
     return [*TEXTS]
 
 
@@ -66,15 +65,15 @@ def test_programs_give_their_output(run, texts, program, arguments, output):
     assert run(program, *arguments, *texts) == output
 
 
-def test_steps_options_files_and_protocols(run, texts, tmp_path, monkeypatch):
+def test_steps_options_files_and_protocols(run, texts, working_folder, monkeypatch):
     monkeypatch.setattr(
-        programs.MostUsedWord, "files", lambda self: [str(tmp_path / "stop_words.txt")]
+        programs.MostUsedWord, "files", lambda self: [str(working_folder / "stop_words.txt")]
     )
-    (tmp_path / "stop_words.txt").write_text("b")
+    (working_folder / "stop_words.txt").write_text("b")
     assert run(programs.MostUsedWord, *texts) == '"a"\n'
-    (tmp_path / "others.txt").write_text("a b")
+    (working_folder / "others.txt").write_text("a b")
     assert run(programs.MostUsedWord, *texts, "--stop-words", "others.txt") == '"c"\n'
-    (tmp_path / "long.txt").write_text("aa bbb bbb c c c")
+    (working_folder / "long.txt").write_text("aa bbb bbb c c c")
     assert run(programs.MostUsedWord, "long.txt", "--shortest=2") == '"bbb"\n'
 
 
@@ -83,28 +82,28 @@ def test_values_come_in_order(run, texts):
     assert run(programs.Shares, stdin=lines) == '"x"\t0.25\n"y"\t0.75\n'
 
 
-def test_lines_in_other_encodings_reach_the_mapper(run, tmp_path):
-    path = tmp_path / "mixed.txt"
+def test_lines_in_other_encodings_reach_the_mapper(run, working_folder):
+    path = working_folder / "mixed.txt"
     path.write_bytes("é\n".encode() + b"\xe9\n")
     assert run(programs.WordCount, str(path)) == '"\\u00e9"\t2\n'
 
 
-def test_folders_patterns_and_addresses_of_files_are_inputs(run, texts, tmp_path):
+def test_folders_patterns_and_addresses_of_files_are_inputs(run, texts, working_folder):
     whole = run(programs.WordCount, *texts)
-    assert run(programs.WordCount, str(tmp_path)) == whole
+    assert run(programs.WordCount, str(working_folder)) == whole
     assert run(programs.WordCount, "*.txt") == whole
-    assert run(programs.WordCount, *(f"file://{tmp_path}/{name}" for name in texts)) == whole
+    assert run(programs.WordCount, *(f"file://{working_folder}/{name}" for name in texts)) == whole
     with pytest.raises(InputMissingError, match="no-such"):
         run(programs.WordCount, "no-such.txt")
 
 
-def test_output_goes_into_an_empty_folder(run, server, texts, tmp_path):
+def test_output_goes_into_an_empty_folder(run, server, texts, working_folder):
     job = programs.WordCount([*texts, "--output-dir", "out"])
     with MRJobRunner(job, server) as runner:
         runner.run()
         pairs = dict(job.parse_output(runner.cat_output()))
     assert pairs == {"a": 3, "b": 3, "c": 2}
-    assert (tmp_path / "out" / "part-00000").read_text() == '"a"\t3\n"b"\t3\n"c"\t2\n'
+    assert (working_folder / "out" / "part-00000").read_text() == '"a"\t3\n"b"\t3\n"c"\t2\n'
     with pytest.raises(OutputError, match="out"):
         run(programs.WordCount, *texts, "--output-dir", "out")
 
@@ -121,11 +120,11 @@ class SetUp(programs.WordCount):
         yield [self.mark, os.environ["MARK"], time.strftime("%Z", time.localtime(0))], 1
 
 
-def test_commands_prepare_tasks(run, texts, tmp_path):
-    with zipfile.ZipFile(tmp_path / "lib.zip", "w") as packed:
+def test_commands_prepare_tasks(run, texts, working_folder):
+    with zipfile.ZipFile(working_folder / "lib.zip", "w") as packed:
         packed.writestr("inner/of_setup.py", "MARK = 'archive'")
-    (tmp_path / "mark").write_text("#!/bin/sh\necho of a script")
-    (tmp_path / "conf.json").write_text(
+    (working_folder / "mark").write_text("#!/bin/sh\necho of a script")
+    (working_folder / "conf.json").write_text(
         json.dumps(
             {
                 "runners": {
@@ -158,8 +157,8 @@ def test_counters_are_those_of_each_step(server, texts):
         assert runner.counters() == [{"lines; all": {"of files": 10}}]
 
 
-def test_errors_name_the_line_and_keep_their_type(run, tmp_path):
-    path = tmp_path / "lines.txt"
+def test_errors_name_the_line_and_keep_their_type(run, working_folder):
+    path = working_folder / "lines.txt"
     path.write_text("a\n\n")
     with pytest.raises(ZeroDivisionError) as raised:
         run(programs.Fails, str(path))
@@ -177,10 +176,10 @@ def test_a_command_that_fails_is_reported_with_its_output(run, texts):
         run(Broken, *texts)
 
 
-def test_a_program_is_a_script(texts, tmp_path):
+def test_a_program_is_a_script(texts, working_folder):
     """Its class is that of ``__main__``, its input comes from a pipe, its options from Hadoop."""
     source = Path(programs.__file__).read_text(encoding="utf-8")
-    script = tmp_path / "script.py"
+    script = working_folder / "script.py"
     script.write_text(f"{source}\n\nif __name__ == '__main__':\n    WordCount.run()\n")
     done = subprocess.run(
         [sys.executable, str(script), "-r", "local", "--num-cores=1", "--region", "x", "-"],
@@ -195,13 +194,13 @@ def test_a_program_is_a_script(texts, tmp_path):
 
 
 @pytest.mark.slow
-def test_programs_run_on_a_ring(local_cluster, texts, tmp_path, monkeypatch):
+def test_programs_run_on_a_ring(local_cluster, texts, working_folder, monkeypatch):
     """Files are sent there, whole ones too."""
     address = str(local_cluster.nodes[0].address)
     monkeypatch.setattr(
-        programs.MostUsedWord, "files", lambda self: [str(tmp_path / "stop_words.txt")]
+        programs.MostUsedWord, "files", lambda self: [str(working_folder / "stop_words.txt")]
     )
-    (tmp_path / "stop_words.txt").write_text("b")
+    (working_folder / "stop_words.txt").write_text("b")
     for program, output in ((programs.MostUsedWord, "a"), (programs.Sizes, "one.txt")):
         job = program([*texts, "-r", address, "-q"])
         with job.make_runner() as runner:

@@ -7,10 +7,10 @@ import os
 import pickle
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import pytest
+from waiting import take_time
 
 from map_reduce.errors import MapError, OutputError
 from map_reduce.mrjob import MRJob, MRStep
@@ -103,9 +103,8 @@ def test_a_program_runs_on_a_ring_as_it_is(launch, local_cluster):
 
 
 @pytest.fixture
-def run(server, tmp_path, monkeypatch):
+def run(server, working_folder):
     """Run a program for files with these contents; its pairs."""
-    monkeypatch.chdir(tmp_path)
 
     def run(program, files, *arguments):
         for name, data in files.items():
@@ -140,7 +139,7 @@ def test_mappers_that_take_over_lines_know_where_they_begin(run):
             self.at = int(jobconf_from_env("mapreduce.map.input.start"))
 
         def mapper(self, _, line):
-            threading.Event().wait(0.1)
+            take_time(0.1)
             yield self.at, line
             self.at += len(line) + 1
 
@@ -198,19 +197,19 @@ def test_counters_start_the_time_limit_again(run):
     class Slow(MRJob):
         def mapper(self, _, line):
             for _ in range(40):
-                threading.Event().wait(0.1)
+                take_time(0.1)
                 self.increment_counter(group="a", counter="b")
             yield line, 1
 
     assert run(Slow, {"a": b"x\n"}, "-D", "mapreduce.task.timeout=2500") == [("x", 1)]
 
 
-def test_sent_files_can_be_run(run, tmp_path):
+def test_sent_files_can_be_run(run):
     class Tool(MRJob):
         def mapper(self, _, line):
             yield subprocess.check_output("./tool.sh", text=True), 1
 
-    (tmp_path / "tool.sh").write_text("#!/bin/sh\nprintf ran")
+    Path("tool.sh").write_text("#!/bin/sh\nprintf ran")
     assert run(Tool, {"a": b"x\n"}, "--files", "tool.sh") == [("ran", 1)]
     assert not os.access("tool.sh", os.X_OK)
 

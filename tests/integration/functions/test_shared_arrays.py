@@ -3,10 +3,10 @@
 import importlib
 import os
 import sys
-import threading
 import types
 
 import pytest
+from waiting import eventually
 
 from map_reduce import Options, ServerInterface
 from map_reduce.execution.shuffle.memory import choose_memory_probe
@@ -102,8 +102,7 @@ def test_workers_map_one_file_and_do_not_see_changes_of_others(tmp_path):
     def write(number, item):
         array[item] = 1
         (tmp_path / str(os.getpid())).touch()
-        while len(os.listdir(tmp_path)) < 2:
-            threading.Event().wait(0.01)
+        eventually(lambda: len(os.listdir(tmp_path)) >= 2)
         return [
             (os.getpid(), (item, np.flatnonzero(array).tolist(), mapped_file(array.ctypes.data)))
         ]

@@ -6,12 +6,12 @@ import ctypes
 import os
 import signal
 import sys
-import threading
 
 import pytest
 from sequential import run_sequentially
+from waiting import eventually, hang, take_time
 
-from map_reduce import Job, JobHandle, Options, Skip, counter
+from map_reduce import Job, JobHandle, Options, Skip, counter, reducers
 from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.counters import counting
@@ -103,8 +103,6 @@ def deeds(number, item):
         ctypes.string_at(0)
     if item == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
-    if item == "hang":
-        threading.Event().wait()
     counter("mapped").add()
     return [(item, number)]
 
@@ -148,8 +146,11 @@ def test_a_line_that_ends_its_process_is_left_out_of_one_of_many_files(server, t
 
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_record_that_never_ends_is_left_out(server):
+    def stuck(number, item):
+        return hang() if item == "hang" else [(item, number)]
+
     options = Options(on_bad_record=Skip(up_to=1), timeout_s=1.0)
-    handle = server.startup(["a", "hang", "b"], deeds, sum_of, options=options)
+    handle = server.startup(["a", "hang", "b"], stuck, reducers.sum, options=options)
     assert handle.result(WAIT_S) == {"a": 0, "b": 2}
     [bad] = handle.skipped
     assert (bad.where, bad.record) == ("item 1", "'hang'")
@@ -226,10 +227,11 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
     assert len(set(attempts.read_text().split())) == 2
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_task_has_the_time_that_its_job_gives_it(server):
+    # For these functions a worker imports nothing large, which would count against the limit.
+    handle = server.startup([1], lambda *_: hang(), reducers.sum, options=Options(timeout_s=2))
     with pytest.raises(TaskTimeoutError, match=r"still running after 2 s") as caught:
-        server.startup(["hang"], deeds, sum_of, options=Options(timeout_s=2)).result(WAIT_S)
+        handle.result(WAIT_S)
     assert "Options(timeout_s=" in str(caught.value)
     assert "at item 0" in str(caught.value)  # the second attempt was careful
     assert server.startup(["a"], deeds, sum_of).result(WAIT_S) == {"a": 0}
@@ -287,11 +289,10 @@ def test_memory_that_grows_step_by_step_is_bounded(server):
     assert isinstance(caught.value.original, MemoryError)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 def test_counters_and_bad_records_outlive_the_master():
     def map(number, item):
-        threading.Event().wait(0.002)
+        take_time(0.002)
         counter("lines").add()
         if number % 100 == 7:
             raise ValueError(number)
@@ -306,8 +307,7 @@ def test_counters_and_bad_records_outlive_the_master():
     options = Options(on_bad_record=Skip(up_to=17))
     with ChaosCluster(4, seed=1) as cluster, cluster.server() as server:
         handle = server.startup([0] * 1600, map, reduce, options=options)
-        while handle.counters.get("lines", 0) < 300:
-            threading.Event().wait(0.02)
+        eventually(lambda: handle.counters.get("lines", 0) >= 300)
         cluster.kill(cluster.node_at(handle.master))
         assert handle.result(WAIT_S) == {0: 320, 1: 320, 2: 304, 4: 320}
         assert handle.counters == {"lines": 1584, "keys": 4}

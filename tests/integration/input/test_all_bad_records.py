@@ -109,33 +109,36 @@ def test_a_long_list_of_blocks_is_stored_apart(server, monkeypatch):
 
 
 CACHED = """
-import dataclasses, sys
+import dataclasses
 from map_reduce import Options, ServerInterface
 
 @dataclasses.dataclass
 class Row:
     n: int
 
-wrap, unwrap = (Row, lambda row: row.n) if sys.argv[1] == "rows" else (int, int)
-with ServerInterface(slots=2, quiet=True) as server:
+def run(server, wrap, unwrap):
     numbers = server.read(list(range(900)), options=Options(on_bad_record="skip", cache=True))
     pairs = numbers.map(wrap).map(lambda item: (2 // (unwrap(item) % 3), 1))
     job = pairs.reduce_by_key(lambda key, ones: sum(ones)).sort().start()
     assert job.result() == [(1, 300), (2, 300)]
     assert [bad.record for bad in job.bad_records()] == [*map(wrap, range(0, 900, 3))]
-    print(job.progress.stages[0].is_reused, job._monitor.status().figures.records_reused)
+    is_reused = job.progress.stages[0].is_reused
+    print(wrap.__name__, is_reused, job._monitor.status().figures.records_reused)
+
+with ServerInterface(slots=2, quiet=True) as server:
+    run(server, int, int)
+    run(server, Row, lambda row: row.n)
 """
 
 
-@pytest.mark.parametrize(("items", "reused"), [("ints", "True 900"), ("rows", "False 900")])
-def test_with_the_cache(tmp_path, items, reused):
+def test_with_the_cache(tmp_path):
     script = tmp_path / "job.py"
     script.write_text(CACHED)
     environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    for expected in ("False 0", reused):
-        command = [sys.executable, script, items]
+    for expected in (["int False 0", "Row False 0"], ["int True 900", "Row False 900"]):
+        command = [sys.executable, script]
         ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100)
-        assert ran.stdout.strip() == expected, ran.stderr
+        assert ran.stdout.splitlines() == expected, ran.stderr
 
 
 def test_in_the_shell(tmp_path):
@@ -147,7 +150,6 @@ def test_in_the_shell(tmp_path):
     assert [(row["number"], row["record"]) for row in rows] == [(n, "b") for n in range(1, 300, 2)]
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 def test_the_master_dies(tmp_path):
     gate = tmp_path / "gate"

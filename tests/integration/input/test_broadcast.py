@@ -4,11 +4,11 @@ import enum
 import pickle
 import subprocess
 import sys
-import threading
 from dataclasses import dataclass
 
 import pytest
-from test_chained_jobs import eventually, ids, on
+from test_chained_jobs import ids, on
+from waiting import eventually, hang
 
 from map_reduce import reducers
 from map_reduce.errors import FunctionError, JobError, JobTimeoutError
@@ -202,7 +202,7 @@ def test_broadcast_fails_as_result_does(server):
     with pytest.raises(JobError, match="save_as"):
         as_files.broadcast(WAIT_S)
     as_files.release()
-    endless = server.startup([1], lambda *_: threading.Event().wait(), reducers.sum)
+    endless = server.startup([1], lambda *_: hang(), reducers.sum)
     with pytest.raises(JobTimeoutError):
         endless.broadcast(0.01)
     endless.release()

@@ -172,23 +172,24 @@ def test_changes_by_a_map_function_do_not_reach_the_next_job(server):
             assert job.result(WAIT_S) == {n: [[n, n]] for n in range(1000)}
 
 
-def test_a_released_job_is_deleted_once_the_job_that_reads_it_has_ended(server):
-    gate = server.startup(LINES, words, spell)
-    gate.wait(WAIT_S)
-    second = server.startup(gate, slowly, count)
-    gate.release()
-    assert gate.id in ids(server)
+def test_a_released_job_is_deleted_once_the_job_that_reads_it_has_ended(server, tmp_path):
+    def when_open(key, value):
+        eventually((tmp_path / "gate").exists)
+        return [(len(key), 1)]
+
+    first = server.startup(LINES, words, spell)
+    first.wait(WAIT_S)
+    second = server.startup(first, when_open, count)
+    first.release()
+    is_kept = first.id in ids(server)
+    (tmp_path / "gate").touch()
+    assert is_kept
     assert sum(second.result(WAIT_S).values()) == len(
         run_sequentially(enumerate(LINES), words, spell)
     )
-    eventually(lambda: gate.id not in ids(server))
+    eventually(lambda: first.id not in ids(server))
     with pytest.raises((JobError, JobLostError)):
-        server.startup(gate, slowly, count)
-
-
-def slowly(key, value):
-    threading.Event().wait(0.02)
-    return [(len(key), 1)]
+        server.startup(first, pairs, count)
 
 
 def ids(server):
@@ -198,7 +199,7 @@ def ids(server):
 def test_the_failure_of_a_first_job_is_raised_when_the_second_is_started(server):
     first = server.startup([1], lambda key, item: 1 / 0, count)
     with pytest.raises(ZeroDivisionError):
-        server.startup(first, slowly, count)
+        server.startup(first, pairs, count)
     with server.dataset([1]) as dataset:
         job = server.startup(dataset, lambda key, item: 1 / 0, count)
         with pytest.raises(UserCodeError):

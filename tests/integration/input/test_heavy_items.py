@@ -6,12 +6,14 @@ worker, none of them would ever end.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from sequential import run_sequentially
+from waiting import eventually, take_time
 
 from map_reduce import Job, JobHandle, ServerInterface, counter
 from map_reduce.client.inputs.describe import describe_inputs
@@ -30,17 +32,9 @@ def meeting(folder: Path) -> Callable[[Any, Any], Any]:
     place = str(folder)
 
     def meet(key: Any, value: Any) -> Any:
-        import os
-        import threading
-        import time
-
         open(os.path.join(place, str(value).strip()), "w").close()
-        end_s = time.monotonic() + 20
-        while len(os.listdir(place)) < WORKERS:
-            if time.monotonic() > end_s:
-                raise AssertionError(f"{value!r} waits alone, with {os.listdir(place)}")
-            threading.Event().wait(0.005)
-        threading.Event().wait(0.03)
+        eventually(lambda: len(os.listdir(place)) >= WORKERS, WAIT_S, f"that others meet {value!r}")
+        take_time(0.03)
         counter("items").add()
         return [(len(str(value).strip()), str(value).strip()), (0, 1)]
 

@@ -102,7 +102,8 @@ def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.Monkey
     source = describe_input(sample.files(path))
     assert isinstance(source, FileInput)
     expected = records((split, None) for split in cutting.plan_file_splits(source, 1).splits)
-    assert all(name in str(expected) for name in MANY)
+    text = str(expected)
+    assert all(name in text for name in MANY)
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         monkeypatch.setattr(cutting, name, path.stat().st_size // 3)
     splits = cutting.plan_file_splits(source, 1).splits
@@ -116,15 +117,17 @@ def test_on_the_command_line(
     server: ServerInterface,
     sample: Sample,
     tmp_path: Path,
+    working_folder: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    (tmp_path / "jobs.py").write_text(
+    (working_folder / "jobs.py").write_text(
         "def names(key, value):\n"
         "    text = value.decode() if isinstance(value, bytes) else str(value)\n"
         "    return [(name, 1) for name in ('ann', 'bob', 'bad') if name in text]\n"
     )
-    monkeypatch.chdir(tmp_path)
+    for name in ("a", "b"):
+        (tmp_path / name).rename(working_folder / name)
     monkeypatch.setattr(server_interface, "ServerInterface", lambda *_, **__: nullcontext(server))
     functions = ("--map", "jobs.py:names", "--reduce", "sum", "--json", "--sort")
     how = ("--input-format", sample.input_format, *sample.flags)

@@ -154,4 +154,6 @@ def test_the_script_reads_only_samples(shared_server, tmp_path, kind, head, line
         before = count_read_bytes()
         assert shared_server.read(kind(path)).count_by("city").collect() == [("Rome", rows)]
         read_bytes.append(count_read_bytes() - before)
-    assert min(read_bytes) < 2_000_000  # of 48 MB, and no more of larger files
+        if read_bytes[-1] < 2_000_000:  # of 48 MB, and no more of larger files
+            return
+    pytest.fail(f"the script has read so many bytes: {read_bytes}")

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import gzip
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 pytest.importorskip("moto", reason="of the extra test")
 
+import remote_functions
 from loopback_only import loopback_only
+from remote_functions import CountOdd, city, first, numbers
 from store_servers import KEY, SECRET, S3Server, WebServer, nothing_kept, s3_server, web_server
 
 from map_reduce import Files, Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError
 from map_reduce.files import Csv
-from map_reduce.mrjob import MRJob
 from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.session.local_cluster import LocalCluster
 
@@ -61,18 +61,6 @@ def cluster(s3: S3Server) -> Iterator[ServerInterface]:
         yield server
 
 
-def first(number: int, line: str) -> list[tuple[str, int]]:
-    return [(line.split()[0], 1)]
-
-
-def numbers(number: int, line: str) -> list[tuple[bool, int]]:
-    return [(line.split()[1] == str(number), 1)]
-
-
-def city(number: int, row: dict[str, str]) -> list[tuple[str, int]]:
-    return [(row["city"], int(row["amount"]))]
-
-
 @pytest.mark.parametrize("where", ["here", "cluster"])
 def test_workers_read_from_stores(
     where: str, web: WebServer, s3: S3Server, request: pytest.FixtureRequest
@@ -105,15 +93,6 @@ def test_files_served_only_as_a_whole_are_read_by_the_client(
         web.gives_ranges = True
 
 
-def test_credentials_of_the_environment(
-    s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    address = s3.put("a.txt", b"odd\n")
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "any")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-    assert here.startup(address, first, reducers.sum).result() == {"odd": 1}
-
-
 def test_an_error_of_a_worker_reveals_no_credentials(
     s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,7 +110,8 @@ def test_from_the_shell(
     s3.put("shell/a.txt", b"odd\n")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "any")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-    command = ["run", "s3://books/shell/*", "--map", f"{__file__}:first", "--reduce", "sum"]
+    function = f"{remote_functions.__file__}:first"
+    command = ["run", "s3://books/shell/*", "--map", function, "--reduce", "sum"]
     assert main(command) == 0
     out, error = capfd.readouterr()
     assert out == "odd\t1\n"
@@ -154,17 +134,13 @@ def test_results_in_s3(s3: S3Server, here: ServerInterface, save_as: str) -> Non
     assert gzip.decompress(s3.files.cat_file(address)) == b'["odd", 2]\n'
 
 
-class CountOdd(MRJob):
-    """Counts the words of a file that lies beside it."""
-
-    def mapper_init(self):
-        self.words = Path("wanted.txt").read_text().split()
-
-    def mapper(self, _, line):
-        yield from ((word, 1) for word in line.split() if word in self.words)
-
-    def reducer(self, word, counts):
-        yield word, sum(counts)
+def test_credentials_of_the_environment(
+    s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = s3.put("a.txt", b"odd\n")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    assert here.startup(address, first, reducers.sum).result() == {"odd": 1}
 
 
 def test_programs_of_mrjob_read_and_write_there(

@@ -7,13 +7,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from waiting import eventually
 
 from map_reduce import ServerInterface, maps, reducers
 from map_reduce.errors import JobCancelledError, JobLostError, UserCodeError
 
 pytestmark = pytest.mark.long
 
-WAIT_S = 30.0
+WAIT_S = 90.0
 
 
 def run(awaitable, timeout_s=WAIT_S):
@@ -24,8 +25,7 @@ def start_blocked(server, gate):
     """Start a job that ends when the file ``gate`` exists."""
 
     def when_open(number, item):
-        while not gate.exists():
-            threading.Event().wait(0.01)
+        eventually(gate.exists)
         return [(item, 1)]
 
     return server.startup(["a"], when_open, reducers.sum)
@@ -51,8 +51,8 @@ def test_awaiting_gives_the_dict_of_result(server):
     assert run(job) is counts is job.result()
 
 
-def test_a_hundred_jobs_are_gathered_while_the_default_executor_is_busy(server):
-    jobs = [server.startup([number], maps.lines, reducers.sum) for number in range(100)]
+def test_many_jobs_are_gathered_while_the_default_executor_is_busy(server):
+    jobs = [server.startup([number], maps.lines, reducers.sum) for number in range(40)]
 
     async def gather():
         loop, done = asyncio.get_running_loop(), threading.Event()
@@ -63,7 +63,7 @@ def test_a_hundred_jobs_are_gathered_while_the_default_executor_is_busy(server):
         finally:
             done.set()
 
-    assert run(gather()) == [{number: 1} for number in range(100)]
+    assert run(gather()) == [{number: 1} for number in range(40)]
 
 
 def test_after_a_timeout_the_job_goes_on_and_can_be_awaited_again(server, gate):

@@ -6,11 +6,11 @@ import os
 import select
 import signal
 import socket
-import threading
 
 import pytest
+from waiting import hang
 
-from map_reduce import Files
+from map_reduce import Files, Options, reducers
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import (
     BadKeyError,
@@ -219,7 +219,8 @@ def test_no_node_answers(capsys):
 
 
 def test_a_server_that_never_answers(monkeypatch):
-    monkeypatch.setattr("map_reduce.server.contact.CLUSTER_SILENT_S", 1.0)
+    monkeypatch.setattr("map_reduce.server.contact.CLUSTER_SILENT_S", 0.5)
+    monkeypatch.setattr("map_reduce.server.contact.CONNECT_TIMEOUT_S", 0.2)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen()
@@ -246,11 +247,7 @@ def test_nothing_was_started(server):
 
 
 def test_a_job_that_takes_longer_than_the_caller_waits(server):
-    def slow(number, item):
-        threading.Event().wait(30)
-        return []
-
-    job = server.startup(["a"], slow, total)
+    job = server.startup(["a"], lambda number, item: hang(), total)
     with pytest.raises(JobTimeoutError, match="still running"):
         job.result(0.05)
     job.cancel()
@@ -259,24 +256,19 @@ def test_a_job_that_takes_longer_than_the_caller_waits(server):
     assert job.state == "cancelled"
 
 
-@pytest.fixture
-def own_server(monkeypatch):
-    """A node of one's own, for jobs that end worker processes; with a short task timeout."""
-    monkeypatch.setenv("MR_MAX_TASK_TIMEOUT", "1")
-    with ServerInterface(slots=1, quiet=True) as interface:
-        yield interface
+def test_a_task_that_runs_too_long(monkeypatch):
+    """For its functions a worker imports nothing large, which would count against the limit."""
 
-
-def test_a_task_that_runs_too_long(own_server):
     def stuck(number, item):
-        if item == "c":
-            threading.Event().wait(300)
-        return [(item, 1)]
+        return hang() if item == "c" else [(item, 1)]
 
-    text = fails(own_server, TaskTimeoutError, ["a", "b", "c"], stuck, total)
-    assert "item 2" in text
-    assert "MR_MAX_TASK_TIMEOUT" in text
-    assert own_server.startup(["a"], words, total).result(WAIT_S) == {"a": 1}
+    monkeypatch.setenv("MR_MAX_TASK_TIMEOUT", "1")
+    with ServerInterface(slots=1, quiet=True) as server:
+        text = fails(server, TaskTimeoutError, ["a", "b", "c"], stuck, reducers.sum)
+        assert "item 2" in text
+        assert "MR_MAX_TASK_TIMEOUT" in text
+        job = server.startup(["a"], stuck, reducers.sum, options=Options(timeout_s=WAIT_S))
+        assert job.result(WAIT_S) == {"a": 1}
 
 
 @pytest.mark.parametrize(
@@ -288,16 +280,16 @@ def test_a_task_that_runs_too_long(own_server):
     ],
     ids=["exit", "segfault", "killed"],
 )
-def test_a_record_that_ends_its_worker_process_is_named(own_server, end, says):
+def test_a_record_that_ends_its_worker_process_is_named(server, end, says):
     def deadly(number, item):
         if item == "poison":
             end()
         return [(item, 1)]
 
-    text = fails(own_server, WorkerDiedError, ["a", "b", "poison", "c"], deadly, total)
+    text = fails(server, WorkerDiedError, ["a", "b", "poison", "c"], deadly, total)
     assert says in text
     assert "item 2" in text
-    assert own_server.startup(["a"], words, total).result(WAIT_S) == {"a": 1}
+    assert server.startup(["a"], words, total).result(WAIT_S) == {"a": 1}
 
 
 def test_out_of_memory_in_a_function(server):

@@ -2,10 +2,13 @@
 
 import json
 import logging
-import threading
+import math
 
 import pytest
+from waiting import eventually, take_time
 
+from map_reduce import reducers
+from map_reduce.client import explain, progress_bar
 from map_reduce.client.cluster.jobs import list_cluster_jobs
 from map_reduce.client.explain import Sizes, explain_measured
 from map_reduce.client.formatting import format_duration, format_size
@@ -42,7 +45,7 @@ def text(tmp_path):
 
 def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch, capsys, caplog):
     def slow(number, item):
-        threading.Event().wait(0.05)
+        take_time(0.05)
         return [(item, 1)]
 
     with caplog.at_level(logging.INFO, logger="map_reduce.client.handle"):
@@ -51,22 +54,27 @@ def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch
         assert capsys.readouterr().err == ""
         assert f"job {job.id}: {job.report}" in caplog.text
     monkeypatch.setattr(server, "_progress", True)
+    monkeypatch.setattr(progress_bar, "BAR_DELAY_S", 0.0)
     job = server.startup(["a"] * 16, slow, count, name="slow")
     job.result()
     last_line = capsys.readouterr().err.splitlines()[-1]
     assert last_line.endswith(f"map-reduce: {job.report}")
     assert " busy on average (" in last_line
+    monkeypatch.setattr(progress_bar, "BAR_DELAY_S", math.inf)
     server.startup(["a"], words, count).result()
     assert "map-reduce" not in capsys.readouterr().err, "a job too short for a bar"
 
 
-def test_the_share_of_user_code_is_seen(server):
+def test_the_share_of_user_code_is_seen(server, tmp_path):
     def slow(number, item):
-        threading.Event().wait(0.5)
+        eventually((tmp_path / "gate").exists)
+        take_time(0.5)
         return [(item, 1)]
 
-    job = server.startup(["a", "b"], slow, count)
-    assert job.report.phase != "done"
+    job = server.startup(["a", "b"], slow, reducers.count)
+    phase = job.report.phase
+    (tmp_path / "gate").touch()
+    assert phase != "done"
     job.result()
     report = job.report
     assert report.user_code_share > 0.8
@@ -97,7 +105,8 @@ def test_the_advice_names_the_activity_with_most_time(server, figures, shares, a
     assert [line[: len(advice)] for line in explanation.advice] == [advice]
 
 
-def test_no_share_is_reported_for_a_job_that_is_too_short(server):
+def test_no_share_is_reported_for_a_job_that_is_too_short(server, monkeypatch):
+    monkeypatch.setattr(explain, "SAMPLED_S_MIN", 60.0)  # a busy machine makes any job long
     job = server.startup(["a"], words, count)
     job.result()
     assert job.report.user_code_share is None

@@ -80,6 +80,7 @@ def test_a_job_that_reads_another_tells_what_that_has_left_out(server):
     assert only_warning(lambda: server.read(first).collect()).startswith("137 bad records")
 
 
+@pytest.mark.long
 def test_the_rounds_of_take_are_added_up(server):
     texts = iter(["x"] * 5000 + ["1"])
     items = server.read(texts, options=SKIP).map(int)
