@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from waiting import eventually, hang
 
 from map_reduce.client import bootstrap
 from map_reduce.client.handle import JobHandle
@@ -23,7 +24,7 @@ ENDLESS = range(1000)
 
 
 def stuck(number: int, item: int) -> list[tuple[int, int]]:
-    threading.Event().wait()
+    hang()
     return []
 
 
@@ -36,8 +37,7 @@ def meeting(folder: Path) -> Callable[[int, int], list[tuple[int, int]]]:
 
     def meet(number: int, item: int) -> list[tuple[int, int]]:
         (folder / str(item)).touch()
-        while len(list(folder.iterdir())) < 2:
-            threading.Event().wait(0.01)
+        eventually(lambda: len(list(folder.iterdir())) == 2)
         return [(0, 1)]
 
     return meet
@@ -47,9 +47,7 @@ def interrupt(action: Callable[[], object], when: Callable[[], bool]) -> None:
     """Have this process interrupted in an action, as soon as it is so."""
 
     def watch() -> None:
-        pause = threading.Event()
-        while not when():
-            pause.wait(0.01)
+        eventually(when)
         os.kill(os.getpid(), signal.SIGINT)
 
     watcher = threading.Thread(target=watch)

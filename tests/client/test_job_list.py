@@ -1,9 +1,9 @@
 """The list of a cluster's jobs, made from the answers of its nodes."""
 
-import threading
 from types import SimpleNamespace
 
 import pytest
+from waiting import eventually
 
 from map_reduce import Options
 from map_reduce.client.cluster.jobs import JobInfo, merge_job_lines
@@ -72,9 +72,7 @@ def test_results_that_nobody_fetches_are_deleted_when_the_jobs_time_is_over():
         options = Options(result_ttl_s=1)
         kept = server.startup(["a"], lambda n, line: [(line, 1)], count)
         job = server.startup(["a"], lambda n, line: [(line, 1)], count, options=options)
-        pause = threading.Event()
-        while job.id in {info.id for info in server.jobs()}:
-            pause.wait(0.05)
+        eventually(lambda: job.id not in {info.id for info in server.jobs()})
         with pytest.raises(JobLostError):
             server.attach(job.id)
         assert [info.id for info in server.jobs()] == [kept.id]

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 from map_reduce import ServerInterface
 from map_reduce.client.progress import JobProgress
@@ -94,8 +95,7 @@ def test_a_job_that_runs_is_kept_up_to_date_until_it_fails(
     gate = str(tmp_path / "gate")
 
     def waiting(number: int, line: str) -> list[tuple[str, int]]:
-        while not os.path.exists(gate):
-            threading.Event().wait(0.01)
+        eventually(lambda: os.path.exists(gate))
         return tagged(number, line)
 
     with ServerInterface(slots=1, quiet=True, progress=False) as server:

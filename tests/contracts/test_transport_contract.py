@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from message_samples import sample
 from transport_world import ALICE, PATIENCE_S, World, ask
+from waiting import take_time
 
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, ProtocolError, Unreachable
 from map_reduce.messages import (
@@ -143,7 +144,7 @@ def test_a_call_ends_at_its_deadline_though_the_handler_does_not(
 
 def test_a_reply_may_take_all_the_time_there_is(world: World) -> None:
     def slow(request: Request) -> Message:
-        threading.Event().wait(0.3)
+        take_time(0.3)
         return Done()
 
     _, address = world.node(slow)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from transport_world import PATIENCE_S, World, ask
+from waiting import eventually
 
 from map_reduce.errors import Unreachable
 from map_reduce.jobs.master.changes import ChangeListeners
@@ -129,7 +130,7 @@ def test_closing_either_end_ends_it(
     (answering if closes == "node" else caller).close()
     with pytest.raises(Unreachable):
         call.result(PATIENCE_S)
-    await_that(lambda: node.open == 0)
+    eventually(lambda: node.open == 0)
 
 
 def test_a_fault_in_deciding_costs_nothing_but_the_wait(
@@ -141,12 +142,3 @@ def test_a_fault_in_deciding_costs_nothing_but_the_wait(
     _, address = world.node(lambda request: Done(), to_hold=faulty)
     assert world.transport().call(address, ask(HELD), PATIENCE_S) == Done()
     assert "waiting for a GetJob failed" in caplog.text
-
-
-def await_that(holds: Callable[[], bool]) -> None:
-    pause = threading.Event()
-    for _ in range(int(PATIENCE_S / 0.01)):
-        if holds():
-            return
-        pause.wait(0.01)
-    pytest.fail("it did not come about")

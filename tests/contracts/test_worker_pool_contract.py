@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "workers"))
 
@@ -25,7 +26,6 @@ from worker_orders import (
     start,
     the_list,
     total,
-    wait_for,
 )
 
 from map_reduce.errors import Refused
@@ -211,7 +211,7 @@ def test_running_and_busy_show_the_current_attempts(
     let_on(way_on)
     assert result_of(first.outcome()) == {"said": ["go on"]}
     second.outcome()
-    wait_for(lambda: pool.busy() == 0)
+    eventually(lambda: pool.busy() == 0)
     assert pool.running() == ()
 
 
@@ -220,7 +220,7 @@ def test_running_reports_progress(pool: WorkerPool, gate: Gate, way_on: Gate) ->
     third = order(lambda index, item: hold(index, item) if index == 2 else [], ["a", "b", "c"])
     ends = start(pool, third)
     gate.wait()
-    wait_for(lambda: pool.running()[0].records >= 2)  # the third has begun
+    eventually(lambda: pool.running()[0].records >= 2)  # the third has begun
     let_on(way_on)
     ends.outcome()
 
@@ -315,7 +315,7 @@ def test_close_drops_running_and_queued_attempts_and_accepts_no_more(
         gate.wait()
         closing = threading.Thread(target=pool.close)
         closing.start()
-        wait_for(refuses)
+        eventually(refuses)
         closing.join()
         pool.close()
         pool.stop("job")

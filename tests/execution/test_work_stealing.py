@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_record_batches import file_split
 from test_spilling import Tight
+from waiting import WAIT_S, take_time
 
 from map_reduce import counter, reducers
 from map_reduce.execution import work_stealing
@@ -275,8 +276,8 @@ def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
             begun: threading.Event = begun,
             rests: list[Rest] = rests,
         ) -> None:
-            begun.wait(10)
-            threading.Event().wait(turn * 2e-4)
+            begun.wait(WAIT_S)
+            take_time(turn * 2e-4)
             rest = tracker.window.give_back(time.monotonic() + LATER_S)
             rests.extend([] if rest is None else [rest])
 
@@ -323,7 +324,7 @@ def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
     def map(key: int, value: int) -> Any:
         counter("records").add()
         seen.append(key)
-        threading.Event().wait(0.002)
+        take_time(0.002)
         return KINDS[kind][0](key, value)
 
     slow = assemble(map, *KINDS[kind][1:])

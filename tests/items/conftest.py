@@ -1,4 +1,5 @@
 import pytest
+from waiting import eventually
 
 from map_reduce import ServerInterface
 
@@ -20,16 +21,9 @@ class Gate:
         self.path.touch()
 
     def waiter(self):
-        """Return a function that waits for it, and says whether it has opened in time."""
+        """Return a function that waits for it, and then returns True."""
         path = self.path
-
-        def wait():
-            import threading
-
-            pause = threading.Event()
-            return any(path.exists() or pause.wait(0.01) for _ in range(3000))
-
-        return wait
+        return lambda: eventually(path.exists)
 
 
 @pytest.fixture

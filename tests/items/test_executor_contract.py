@@ -11,6 +11,7 @@ import threading
 from functools import partial
 
 import pytest
+from waiting import eventually
 
 from map_reduce import ServerInterface
 from map_reduce.session.local_cluster import LocalCluster
@@ -41,11 +42,6 @@ def new_pool(request):
 def pool(new_pool):
     with new_pool() as executor:
         yield executor
-
-
-def wait_for(path):
-    pause = threading.Event()
-    return any(path.exists() or pause.wait(0.01) for _ in range(3000))
 
 
 class Declined(Exception):
@@ -87,7 +83,7 @@ def test_what_cannot_be_pickled_fails_alone(pool):
 
 
 def test_a_slow_call_holds_back_no_other(pool, gate):
-    slow, quick = pool.submit(wait_for, gate.path), pool.submit(abs, -1)
+    slow, quick = pool.submit(eventually, gate.path.exists), pool.submit(abs, -1)
     assert futures.wait([slow, quick], WAIT_S, futures.FIRST_COMPLETED) == ({quick}, {slow})
     with pytest.raises(futures.TimeoutError):
         slow.result(0)
@@ -107,7 +103,7 @@ def test_a_callback_can_submit(pool):
 
 
 def test_a_cancelled_call_is_not_made(pool, gate, tmp_path):
-    before = [pool.submit(wait_for, gate.path) for _ in range(MORE_THAN_ARE_SENT)]
+    before = [pool.submit(eventually, gate.path.exists) for _ in range(MORE_THAN_ARE_SENT)]
     last = pool.submit(os.mkdir, tmp_path / "made")
     assert last.cancel()
     gate.open()
@@ -135,7 +131,7 @@ def test_shutdown_waits_for_all_calls_and_takes_no_more(new_pool):
 def test_shutdown_can_cancel_the_calls_that_wait(new_pool, gate):
     pool = new_pool()
     pool.submit(abs, 1).result(WAIT_S)
-    submitted = [pool.submit(wait_for, gate.path) for _ in range(MORE_THAN_ARE_SENT)]
+    submitted = [pool.submit(eventually, gate.path.exists) for _ in range(MORE_THAN_ARE_SENT)]
     submitted[-1].add_done_callback(lambda _: gate.open())
     pool.shutdown(cancel_futures=True)
     assert submitted[-1].cancelled()

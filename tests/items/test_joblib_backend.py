@@ -4,6 +4,7 @@ import os
 import signal
 
 import pytest
+from waiting import take_time
 
 from map_reduce import ServerInterface
 from map_reduce.errors import InputTypeError
@@ -61,10 +62,8 @@ def test_a_nested_parallel_stays_in_its_worker(backend):
 
 def test_n_jobs_limits_the_calls_at_a_time(tmp_path):
     def count_company(number):
-        import threading
-
         (tmp_path / str(number)).touch()
-        threading.Event().wait(0.1)  # time is the subject: others get the chance to begin
+        take_time(0.1)  # others get the chance to begin
         company = len(os.listdir(tmp_path))
         (tmp_path / str(number)).unlink()
         return company
@@ -87,7 +86,6 @@ def test_a_shared_array_is_fetched_once(server, backend):
     assert len({result[1:] for result in results}) == 1
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_grid_search_on_three_nodes_survives_the_death_of_its_master(monkeypatch):
     selection = pytest.importorskip("sklearn.model_selection")
     from sklearn.linear_model import Ridge

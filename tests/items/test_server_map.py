@@ -10,7 +10,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from waiting import eventually
+from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client import progress_bar
@@ -180,21 +180,14 @@ def test_a_long_run_is_divided_among_jobs_that_are_deleted(server, monkeypatch):
     assert set(phases) == {"done"}
 
 
-def test_calls_have_no_time_limit_unless_the_options_set_one(gate, monkeypatch):
+def test_calls_have_no_time_limit_unless_the_options_set_one(monkeypatch):
     monkeypatch.setenv("MR_MAX_TASK_TIMEOUT", "0.1")
-    wait = gate.waiter()
-
-    def linger(seconds):
-        import threading
-
-        return threading.Event().wait(seconds)
-
     with ServerInterface(slots=1, quiet=True) as server:
-        assert list(server.map(linger, [1.0])) == [False]
-        unlimited = server.read([1.0], options=Options(timeout_s=math.inf))
-        assert unlimited.map(linger).collect() == [False]
+        assert list(server.map(take_time, [0.6])) == [None]
+        unlimited = server.read([0.6], options=Options(timeout_s=math.inf))
+        assert unlimited.map(take_time).collect() == [None]
         with pytest.raises(TaskTimeoutError):
-            list(server.map(lambda _: wait(), [0], options=Options(timeout_s=0.1)))
+            list(server.map(lambda _: hang(), [0], options=Options(timeout_s=0.1)))
 
 
 def test_the_progress_bar_counts_items_and_shows_the_time_left(monkeypatch):

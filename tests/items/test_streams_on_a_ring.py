@@ -11,7 +11,7 @@ from map_reduce.client.cluster import outage
 from map_reduce.errors import JobLostError
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
+pytestmark = pytest.mark.long
 
 ITEMS = 80
 

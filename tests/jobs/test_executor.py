@@ -6,6 +6,7 @@ import threading
 
 import msgspec
 import pytest
+from waiting import eventually
 
 from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.service import RingBlocks
@@ -447,8 +448,7 @@ def test_records_given_back_are_reported_until_the_master_answers(attempts, pool
     assert world.arrived.acquire(timeout=WAIT_S)
     report = GivenBack(order().attempt, 1, ME, rest)
     assert world.received == [report]
-    while attempts._reporter._post.has(MASTER, report):
-        threading.Event().wait(0.001)
+    eventually(lambda: not attempts._reporter._post.has(MASTER, report))
     world.received.clear()
     world.answer = Done()
     send_heartbeats(attempts)

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 import pytest
 from guards import guard, guarded
 from transport_in_memory import MemoryNetwork, MemoryTransport
+from waiting import eventually
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import (
@@ -147,9 +148,7 @@ class World:
 
     def await_waiting(self, address, calls):
         """Until so many calls wait in the peer's lane for others to end."""
-        pause = threading.Event()
-        while self.links.waiting(address) < calls:
-            assert not pause.wait(0.001)
+        eventually(lambda: self.links.waiting(address) >= calls)
 
     def begin(self, sources, task=0):
         return Fetch(self, sources, task)

@@ -14,16 +14,11 @@ pytestmark = pytest.mark.long
 TOLERANCE = 0.25
 
 
-@pytest.mark.parametrize("members", [256])
-def test_with_fingers_alone_a_path_is_half_of_the_logarithm(members: int) -> None:
-    row = paths([members], [1], 1000, seed=1)
-    assert row.column("mean")[0] == pytest.approx(log2(members) / 2, abs=TOLERANCE)
-    assert row.column("wrong") == [0]
-
-
-def test_a_list_of_sixteen_saves_two_members() -> None:
+def test_a_path_is_half_of_the_logarithm_and_a_list_of_sixteen_saves_two_members() -> None:
     table = paths([256], [1, 16], 800, seed=1)
     alone, listed = map(float, table.column("mean"))
+    assert table.column("wrong") == [0, 0]
+    assert alone == pytest.approx(log2(256) / 2, abs=TOLERANCE)
     assert alone - listed == pytest.approx(log2(16) / 2, abs=TOLERANCE)
 
 

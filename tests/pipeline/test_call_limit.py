@@ -3,11 +3,10 @@
 import signal
 import subprocess
 import sys
-import threading
 import uuid
 
 import pytest
-from waiting import eventually
+from waiting import eventually, hang
 
 from map_reduce import Cache, Options, Retry, reducers
 from map_reduce.cli import main
@@ -49,7 +48,7 @@ def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
     def answer(n):
         if n == 5 and not (tmp_path / "waiting").exists():
             (tmp_path / "waiting").touch()
-            threading.Event().wait(60)
+            hang()
         return n
 
     numbers = read(range(8), options=Options(cache=True))

@@ -2,11 +2,11 @@
 
 import os
 import pickle
-import threading
 from datetime import date
 from decimal import Decimal
 
 import pytest
+from waiting import take_time
 
 from map_reduce import errors, reducers
 from map_reduce.client.pipeline import later_steps
@@ -50,7 +50,7 @@ def test_sums_are_combined_in_the_reduce_tasks_before_them(read):
 @pytest.mark.parametrize("reverse", [False, True])
 def test_slow_steps_are_left_to_the_next_stage_in_order_and_called_once(read, calls, reverse):
     def work(n):
-        threading.Event().wait(0.02)  # the task has to find the step slow
+        take_time(0.02)  # the task has to find the step slow
         return n % 3
 
     numbers = read(range(24)).sort(reverse=reverse).filter(calls.noting("work", work))
@@ -68,7 +68,7 @@ def test_few_items_are_left_to_the_next_stage(read, monkeypatch):
 
 def test_slow_items_are_left_to_the_next_stage_after_many_quick_ones(read):
     def drop(n):
-        return n >= 20_000 and threading.Event().wait(0.3)
+        return n >= 20_000 and take_time(0.3)
 
     _, stages = run(read(range(20_004)).sort().filter(drop))
     assert stages[-2].items > 0

@@ -4,9 +4,9 @@ import asyncio
 import itertools
 import os
 import signal
-import threading
 
 import pytest
+from waiting import hang
 
 from map_reduce import Csv, Files, JsonLines, Parquet
 from map_reduce.errors import OutputError
@@ -98,7 +98,7 @@ def test_ctrl_c_frees_the_workers(read):
     def interrupt_and_hang(n):
         if n == 0:
             os.kill(script, signal.SIGINT)
-        threading.Event().wait()
+        hang()
 
     with pytest.raises(KeyboardInterrupt):
         read(range(9)).map(interrupt_and_hang).sort().collect()

@@ -5,10 +5,10 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from waiting import eventually
 
 from map_reduce import Cache, Options, ServerInterface, counter, origin, reducers
 from map_reduce.errors import BadRecordsError, FunctionError, MapError
@@ -253,9 +253,7 @@ def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, l
     numbers = texts.rebalance().map(calls.noting("later", later))
     with pytest.raises(MapError):
         numbers.collect()
-    deadline_s = time.monotonic() + 30
-    while not re.search(r"would reuse [12]\d of 30 items", numbers.explain()):
-        assert time.monotonic() < deadline_s, "the entries of the failed run are not stored"
+    eventually(lambda: re.search(r"would reuse [12]\d of 30 items", numbers.explain()))
     repaired.touch()
     result, called = run(calls, numbers.collect)
     assert result == list(range(30))

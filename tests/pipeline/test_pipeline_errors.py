@@ -8,6 +8,7 @@ import sys
 import threading
 
 import pytest
+from waiting import hang
 
 from map_reduce import Csv, Options, origin, reducers
 from map_reduce.errors import (
@@ -157,7 +158,7 @@ def test_a_crash_names_its_step(read, letters, place, build):
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=2))
-    text = error_of(lines.map(str).map(lambda _: threading.Event().wait()), TaskTimeoutError)
+    text = error_of(lines.map(str).map(lambda _: hang()), TaskTimeoutError)
     assert f" of {letters}, in step 2, map(lambda)" in text  # another worker can get a later line
 
 

@@ -3,6 +3,8 @@
 import ast
 import doctest
 import inspect
+import os
+import shutil
 
 import pytest
 
@@ -13,11 +15,20 @@ METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
 PACKAGES = {"to_arrow": "pyarrow", "to_pandas": "pandas", "map_batches": "pandas"}
 
 
+@pytest.fixture
+def empty_folder(tmp_path_factory, monkeypatch):
+    """The working folder. All tests have the same, as each other one costs a new fork server."""
+    folder = tmp_path_factory.getbasetemp() / "docstrings"
+    folder.mkdir(exist_ok=True)
+    for path in folder.iterdir():
+        (shutil.rmtree if path.is_dir() else os.unlink)(path)
+    monkeypatch.chdir(folder)
+
+
 @pytest.mark.parametrize("name", ["Pipeline", *METHODS])
-def test_the_example_of_a_docstring_runs(server, name, tmp_path, monkeypatch):
+def test_the_example_of_a_docstring_runs(server, name, empty_folder):
     if name in PACKAGES:
         pytest.importorskip(PACKAGES[name])
-    monkeypatch.chdir(tmp_path)
     text = inspect.getdoc(Pipeline if name == "Pipeline" else getattr(Pipeline, name))
     assert name == "Pipeline" or f".{name}(" in "".join(
         example.source for example in doctest.DocTestParser().get_examples(text)

@@ -7,13 +7,14 @@ import random
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 from waiting import eventually
 
 from map_reduce import counter, reducers
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.errors import JobCancelledError
+from map_reduce.errors import JobCancelledError, JobLostError
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
@@ -27,10 +28,29 @@ EXPECTED = [(name, sum(range(key, 400, 10))) for key, name in reversed(NAMES)]
 CALLS = {"read": 400, "joined": 400, "summed": 10, "sorted": 10}
 
 
+@pytest.fixture(scope="module")
+def ring():
+    with ChaosCluster(3, keep_data=True, settings=SETTINGS) as made:
+        yield made
+
+
 @pytest.fixture
-def cluster():
-    with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring:
-        yield ring
+def cluster(ring):
+    """The ring, with three nodes again. The tests that count its blocks and jobs come before those
+    that kill nodes, as a node that returns has old ones for a while."""
+    while len(ring.running) < 3:
+        ring.restart(ring.down[-1])
+    ring.await_whole()
+    ring.await_copies()
+    return ring
+
+
+@pytest.fixture
+def empty(server):
+    for job in server.jobs():
+        with suppress(JobLostError):  # its release was under way
+            server.attach(job.id).release()
+    eventually(lambda: not server.jobs())
 
 
 @pytest.fixture
@@ -101,6 +121,53 @@ def check_outcome(cluster, job_id):
         return handle.report
 
 
+@pytest.mark.usefixtures("empty")
+def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
+    gate = Gate(tmp_path)
+    handle = totals(server, gate, "summed").start()
+    gate.await_workers()
+    handle.cancel()
+    with pytest.raises(JobCancelledError):
+        handle.result(WAIT_S)
+    phases = [stage.phase for stage in stages_of(handle)]
+    assert (phases[0], phases.count("cancelled"), phases[-1]) == ("done", 1, "waiting")
+    eventually(lambda: stored(cluster, "slots_busy") == 0)
+    handle.release()
+    eventually(lambda: stored(cluster, "blocks") == 0)
+
+
+@pytest.mark.usefixtures("empty")
+def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, tmp_path):
+    needed, obsolete = Gate(tmp_path, "needed"), Gate(tmp_path, "obsolete")
+    handle = (
+        server.read(NUMBERS)
+        .map(lambda number: random.Random(number).randbytes(5000))
+        .sort()
+        .map(lambda data: needed.hold() or len(data))
+        .count_by()
+        .map(lambda pair: obsolete.hold() or pair)
+        .start()
+    )
+    copies_bytes = 2 * len(NUMBERS) * 5000
+    needed.await_workers()
+    eventually(lambda: copies_bytes <= stored(cluster, "block_bytes") < 1.2 * copies_bytes)
+    needed.open()
+    obsolete.await_workers()
+    eventually(lambda: stored(cluster, "block_bytes") < 0.1 * copies_bytes)
+    obsolete.open()
+    assert handle.result(WAIT_S) == [(5000, 400)]
+    eventually(lambda: stored(cluster, "blocks") == 0)
+
+
+@pytest.mark.usefixtures("empty")
+def test_a_stored_iterator_is_deleted_when_its_script_ends(cluster, server):
+    with cluster.server() as other:
+        squares = other.read(number * number for number in range(100))
+        assert squares.count() == squares.count() == 100
+        eventually(lambda: [job.name for job in server.jobs()] == ["input of a pipeline"])
+    eventually(lambda: server.jobs() == [])
+
+
 def test_another_process_gets_the_items_of_a_script_that_was_killed(cluster, tmp_path):
     script = f"""
 import os, pathlib, time
@@ -111,7 +178,7 @@ def after_the_death(number):
         time.sleep(0.01)
     return number % 7
 
-server = ServerInterface({str(cluster.nodes[0].address)!r}, quiet=True)
+server = ServerInterface({str(cluster.running[0].address)!r}, quiet=True)
 handle = server.read(range(700)).map(after_the_death).count_by().sort().start()
 print(handle.id, flush=True)
 os.kill(os.getpid(), 9)
@@ -123,7 +190,31 @@ os.kill(os.getpid(), 9)
         assert server.attach(ran.stdout.strip()).result(WAIT_S) == [(n, 100) for n in range(7)]
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
+def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
+    gate = Gate(tmp_path)
+    pipeline = server.read(range(3))
+    for _ in range(30):
+        pipeline = pipeline.map(abs).rebalance()
+    for stage in range(10):
+        handle = pipeline.map(lambda item: gate.hold()).start()
+        eventually(lambda handle=handle, stage=stage: stages_of(handle)[stage].phase == "done")
+        handle.cancel()
+        with pytest.raises(JobCancelledError):
+            handle.result(WAIT_S)
+
+
+def test_progress_does_not_go_down_from_stage_to_stage(server):
+    handle = totals(server, None, "").sort().distinct().start()
+    seen = [handle.progress]
+    while seen[-1].phase != "done":
+        assert handle.is_running
+        seen.append(handle.progress)
+    for field in ("fraction", "tasks_done", "records", "bytes_done", "elapsed_s"):
+        values = [getattr(progress, field) for progress in seen]
+        assert values == sorted(values), field
+    assert (seen[-1].fraction, seen[-1].records) == (1, len(NUMBERS) + len(NAMES))
+
+
 def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "read", lambda number: number == 399).start()
@@ -134,7 +225,6 @@ def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
     assert check_outcome(cluster, handle.id).masters > 1
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.parametrize("step", ["summed", "sorted"])
 def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, server, tmp_path, step):
     gate = Gate(tmp_path)
@@ -150,13 +240,12 @@ def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, serve
     assert check_outcome(cluster, handle.id).masters > 1
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
     gate.await_workers()
     master = cluster.node_at(handle.master)
-    other = next(node for node in cluster.nodes if node is not master)
+    other = next(node for node in cluster.running if node is not master)
     cluster.kill(master, other)  # so no node can take over
     with cluster.server() as second:
         assert isinstance(second.attach(handle.id), PipelineHandle)
@@ -165,18 +254,16 @@ def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, 
     check_outcome(cluster, handle.id)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "joined", lambda pair: pair[0][1] >= 100).start()
     gate.await_workers(3)
     assert stages_of(handle)[0].is_broadcast
-    cluster.kill(next(node for node in cluster.nodes if str(node.address) != handle.master))
+    cluster.kill(next(node for node in cluster.running if str(node.address) != handle.master))
     gate.open()
     check_outcome(cluster, handle.id)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     first_stage_again = tmp_path / "restarted"
@@ -210,74 +297,3 @@ def test_later_stages_need_none_of_the_nodes_on_which_the_job_began(cluster, ser
     cluster.await_copies()
     gate.open()
     check_outcome(cluster, handle.id)
-
-
-def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
-    cluster.await_whole()  # a node that the master does not know hears of the end late
-    gate = Gate(tmp_path)
-    handle = totals(server, gate, "summed").start()
-    gate.await_workers()
-    handle.cancel()
-    with pytest.raises(JobCancelledError):
-        handle.result(WAIT_S)
-    phases = [stage.phase for stage in stages_of(handle)]
-    assert (phases[0], phases.count("cancelled"), phases[-1]) == ("done", 1, "waiting")
-    eventually(lambda: stored(cluster, "slots_busy") == 0)
-    handle.release()
-    eventually(lambda: stored(cluster, "blocks") == 0)
-
-
-def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
-    gate = Gate(tmp_path)
-    pipeline = server.read(range(3))
-    for _ in range(30):
-        pipeline = pipeline.map(abs).rebalance()
-    for stage in range(0, 20, 2):
-        handle = pipeline.map(lambda item: gate.hold()).start()
-        eventually(lambda handle=handle, stage=stage: stages_of(handle)[stage].phase == "done")
-        handle.cancel()
-        with pytest.raises(JobCancelledError):
-            handle.result(WAIT_S)
-
-
-def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, tmp_path):
-    cluster.await_whole()  # a node that the master does not know keeps its data a stage longer
-    needed, obsolete = Gate(tmp_path, "needed"), Gate(tmp_path, "obsolete")
-    handle = (
-        server.read(NUMBERS)
-        .map(lambda number: random.Random(number).randbytes(5000))
-        .sort()
-        .map(lambda data: needed.hold() or len(data))
-        .count_by()
-        .map(lambda pair: obsolete.hold() or pair)
-        .start()
-    )
-    copies_bytes = 2 * len(NUMBERS) * 5000
-    needed.await_workers()
-    eventually(lambda: copies_bytes <= stored(cluster, "block_bytes") < 1.2 * copies_bytes)
-    needed.open()
-    obsolete.await_workers()
-    eventually(lambda: stored(cluster, "block_bytes") < 0.1 * copies_bytes)
-    obsolete.open()
-    assert handle.result(WAIT_S) == [(5000, 400)]
-    eventually(lambda: stored(cluster, "blocks") == 0)
-
-
-def test_progress_does_not_go_down_from_stage_to_stage(server):
-    handle = totals(server, None, "").sort().distinct().start()
-    seen = [handle.progress]
-    while seen[-1].phase != "done":
-        assert handle.is_running
-        seen.append(handle.progress)
-    for field in ("fraction", "tasks_done", "records", "bytes_done", "elapsed_s"):
-        values = [getattr(progress, field) for progress in seen]
-        assert values == sorted(values), field
-    assert (seen[-1].fraction, seen[-1].records) == (1, len(NUMBERS) + len(NAMES))
-
-
-def test_a_stored_iterator_is_deleted_when_its_script_ends(cluster, server):
-    with cluster.server() as other:
-        squares = other.read(number * number for number in range(100))
-        assert squares.count() == squares.count() == 100
-        eventually(lambda: [job.name for job in server.jobs()] == ["input of a pipeline"])
-    eventually(lambda: server.jobs() == [])

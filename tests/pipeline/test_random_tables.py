@@ -116,7 +116,8 @@ def check_tables(server, seed, folder, format):
     "seeds",
     [
         pytest.param(range(4), id="few"),
-        pytest.param(range(4, 24), marks=pytest.mark.long, id="more"),
+        pytest.param(range(4, 12), marks=pytest.mark.long, id="more"),
+        pytest.param(range(12, 24), marks=pytest.mark.slow, id="many"),
     ],
 )
 def test_joins_and_aggregates_are_those_of_sql(server, tmp_path, monkeypatch, format, seeds):

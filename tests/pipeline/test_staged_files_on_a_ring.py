@@ -69,7 +69,6 @@ def test_another_handle_publishes_the_files_of_an_interrupted_save(
     assert [*tmp_path.iterdir()] == [path]
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_the_file_of_a_killed_node_is_not_published(cluster, server, tmp_path):
     out, gate = tmp_path / "out", tmp_path / "open"
 

@@ -2,16 +2,15 @@
 
 import asyncio
 import sys
-import time
 
 import pytest
+from waiting import eventually
 
 from map_reduce import JobHandle, Options, ServerInterface, origin, reducers
 from map_reduce.errors import (
     BadKeyError,
     BadPairError,
     FunctionError,
-    JobTimeoutError,
     MapError,
     ReduceError,
 )
@@ -85,12 +84,8 @@ def test_progress_shows_the_calls(server):
         await asyncio.Event().wait()
 
     job = server.startup(LINES, wait, total)
-    deadline_s = time.monotonic() + 60
     try:
-        while not (job.progress.calls and job.progress.calls.in_flight):
-            assert time.monotonic() < deadline_s
-            with pytest.raises(JobTimeoutError):
-                job.wait(0.02)
+        eventually(lambda: (calls := job.progress.calls) and calls.in_flight)
     finally:
         job.cancel()
 

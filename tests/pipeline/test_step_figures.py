@@ -1,9 +1,8 @@
 """After a run, each step is named with its items in and out, and with its share of the time."""
 
-import threading
-
 import msgspec
 import pytest
+from waiting import take_time
 
 from map_reduce import Options, Parquet, reducers
 from map_reduce.jobs.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
@@ -37,8 +36,8 @@ def twice(item):
 
 
 def waiting(seconds):
-    """A call of a service that never answers."""
-    return lambda item: threading.Event().wait(seconds) or item
+    """A call of a slow service."""
+    return lambda item: take_time(seconds) or item
 
 
 def branches(read):

@@ -65,8 +65,8 @@ def test_no_other_page_has_such_commands():
     assert {*filter(commands_of, guides)} == {CLUSTER, DEBUGGING, CACHE}
 
 
-def test_the_cluster_of_the_readme_shows_itself(cluster, folder):
-    status, dashboard = cluster
+def check_views(commands, folder):
+    status, dashboard = commands
     assert "3 nodes" in run_command(status, folder)
     command = f"exec {for_the_shell(dashboard)}"
     with subprocess.Popen(
@@ -81,7 +81,8 @@ def test_the_cluster_of_the_readme_shows_itself(cluster, folder):
             process.terminate()
 
 
-def test_the_guide_to_clusters_runs_on_one(cluster, folder):
+def test_the_cluster_of_the_readme_shows_itself_and_runs_the_guide_to_clusters(cluster, folder):
+    check_views(cluster, folder)
     printed, shown = run_python_blocks(read(CLUSTER), folder)
     assert printed[:-1] == shown[:-1]
     assert re.fullmatch(rf"\[stage 1, map 0( from \d+)?\] {shown[-1]}", printed[-1])

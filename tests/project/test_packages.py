@@ -36,10 +36,16 @@ print(done.result)
 
 
 def build(kind: str, source: Path, target: Path) -> Path:
-    """A wheel or a source archive of the folder, as ``python -m build`` makes it."""
+    """A wheel or a source archive of the folder, as ``python -m build`` makes it on a machine
+    without a compiler. Every installation for the tests builds the compiled part."""
     code = f"from setuptools.build_meta import build_{kind} as build; build({str(target)!r})"
     done = subprocess.run(
-        [sys.executable, "-c", code], cwd=source, capture_output=True, text=True, timeout=110
+        [sys.executable, "-c", code],
+        cwd=source,
+        env={**os.environ, "CC": "false"},
+        capture_output=True,
+        text=True,
+        timeout=110,
     )
     assert done.returncode == 0, done.stderr
     (archive,) = target.glob("*.whl" if kind == "wheel" else "*.tar.gz")
@@ -81,6 +87,7 @@ def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "installed"
 
 
+@pytest.mark.slow
 def test_tests_run_in_a_source_archive(source: Path) -> None:
     """It has every file of the clone; here those tests run that read most of them."""
     tests = ("tests/project/test_tidy.py", "tests/simulation/test_simulated_disk.py")
@@ -104,7 +111,7 @@ def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
     package = {
         path.suffix for path in files if path.parts[0] == "map_reduce" and path.parent != page
     }
-    assert package - {".so"} == {".py", ".typed"}  # the compiled part is optional
+    assert package == {".py", ".typed"}
     assert (info / "licenses" / "LICENSE").exists()
 
 

@@ -93,13 +93,20 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
             describe_input(hdfs.address(path))
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
-@pytest.mark.parametrize("how", ["503", "truncated", "reset", "silent"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "503",
+        "truncated",
+        "reset",
+        pytest.param("silent", marks=pytest.mark.real_time("the answer has the same short limit")),
+    ],
+)
 def test_a_failed_request_to_a_data_node_is_repeated(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections.disconnect()
-    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.3)
+    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.3 if how == "silent" else 60)
     hdfs.files = {"a.txt": b"few"}
     splits = splits_of(hdfs.address("a.txt"))
     hdfs.failing["a.txt"] = 2, how

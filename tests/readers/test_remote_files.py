@@ -355,13 +355,15 @@ def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
     assert web.failing["books/a.txt"] == (0, how)
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize(
     ("how", "gives_ranges"),
     [
-        *((how, True) for how in ("503", "truncated", "reset", "silent", "elsewhere")),
+        *((how, True) for how in ("503", "truncated", "reset", "elsewhere")),
         *((how, False) for how in ("503", "truncated")),
+        pytest.param(
+            "silent", True, marks=pytest.mark.real_time("the answer has the same short limit")
+        ),
     ],
 )
 def test_a_failed_request_to_a_web_server_is_repeated(
@@ -383,7 +385,6 @@ def test_a_failed_request_to_a_web_server_is_repeated(
     assert web.failing["a.txt"] == (0, how)
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize(
     ("how", "message"),
@@ -398,9 +399,11 @@ def test_a_failed_request_to_a_web_server_is_repeated(
 def test_repeated_failures_raise_an_error_that_names_the_address(
     web: WebServer, how: str, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.2)
     web.files["a.txt"] = TEXT
     splits = splits_of(web.address("a.txt"))
+    if how == "silent":
+        monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.2)
+        connections.disconnect()
     web.failing["a.txt"] = 1000, how
     where = (
         f"cannot read '{web.address('a.txt')}', after several tries: .*{message}.*Check the server"

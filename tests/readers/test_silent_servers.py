@@ -101,13 +101,19 @@ def records(address: str) -> list[Any]:
 
 @pytest.mark.parametrize("what", ["connect", "info", "read"])
 def test_no_read_waits_forever(mute: str, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert records(mute) == ["one", "two"]
+    def records_in_any_time() -> list[Any]:
+        with monkeypatch.context() as patch:
+            patch.setattr(time_limits, "ANSWER_S_MAX", 60)
+            patch.setattr(time_limits, "LIST_S_MAX", 60)
+            return records(mute)
+
+    assert records_in_any_time() == ["one", "two"]
     connections.disconnect()
     monkeypatch.setattr(Mute, "mute", {what})
     with pytest.raises(InputUnreadableError, match=r"a\.txt'.*: no answer within 0\.1 s. Check"):
         records(mute)
     monkeypatch.setattr(Mute, "mute", frozenset())
-    assert records(mute) == ["one", "two"], "a new connection"
+    assert records_in_any_time() == ["one", "two"], "a new connection"
 
 
 def test_no_listing_waits_forever(mute: str, monkeypatch: pytest.MonkeyPatch) -> None:

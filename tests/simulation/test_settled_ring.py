@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 
 from map_reduce.messages.identifiers import Address, Identifier
@@ -23,13 +25,16 @@ def world_of(members: int, successors_max: int, view_max: int) -> RingWorld:
     return RingWorld(settings, [Address(f"n{number}", 1) for number in range(members)])
 
 
-def joined(members: int, successors_max: int, view_max: int = MEMBERS_MAX) -> RingWorld:
+@functools.cache
+def known_after_joining(
+    members: int, successors_max: int, view_max: int
+) -> dict[str, tuple[object, ...]]:
     world = world_of(members, successors_max, view_max)
     world.start(0).create()
     for number in range(1, members):
         world.at(number * SECOND_US // 4, None, lambda n=number: world.start(n).join(SEEDS))  # type: ignore[misc]
     world.run_until((members // 4 + QUIET_S) * SECOND_US)
-    return world
+    return known(world)
 
 
 SEEDS = [Address("n0", 1)]
@@ -66,7 +71,7 @@ def test_a_settled_ring_equals_one_that_joined(
 ) -> None:
     there = settled(members, successors_max, view_max)
     assert compare_with_ideal(there.judge.ring(), successors_max) == []
-    assert known(there) == known(joined(members, successors_max, view_max))
+    assert known(there) == known_after_joining(members, successors_max, view_max)
 
 
 def test_a_settled_ring_does_not_change() -> None:
@@ -77,7 +82,7 @@ def test_a_settled_ring_does_not_change() -> None:
 
 
 def test_a_missing_finger_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    grown = known(joined(40, 3, 8))
+    grown = known_after_joining(40, 3, 8)
     monkeypatch.setattr(FingerTable, "found", lambda self, start, owner: self.skip(start))
     assert known(settled(40, 3, 8)) != grown
 

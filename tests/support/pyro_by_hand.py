@@ -129,7 +129,7 @@ class Node:
 
     def __init__(self) -> None:
         self.handled: list[Message] = []
-        self.pause = threading.Event()
+        self.pause = self._may_answer = threading.Event()  # tests clear it to hold answers
         self.pause.set()
         limits = ConnectionLimits(greeting_s_max=PATIENCE_S, frame_s_max=PATIENCE_S)
         self.transport = PyroTransport(
@@ -140,7 +140,7 @@ class Node:
 
     def _handle(self, request: Request) -> Message:
         self.handled.append(request.body)
-        self.pause.wait(PATIENCE_S)
+        self._may_answer.wait(PATIENCE_S)
         return Piece(bytes(1 << 20), 1) if isinstance(request.body, GetPiece) else Done()
 
     def loops(self) -> int:

@@ -14,6 +14,7 @@ import time
 from typing import Any
 
 import psutil
+from waiting import hang
 
 
 def _change_folder() -> None:
@@ -67,7 +68,7 @@ def _open_a_file() -> None:
 
 
 def leave_a_thread() -> None:
-    threading.Thread(target=threading.Event().wait).start()
+    threading.Thread(target=hang).start()
 
 
 def leave_a_child() -> None:

@@ -4,8 +4,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from worker_orders import Gate, process_pool
+from worker_orders import Gate, SlotClock, process_pool
 
+from map_reduce.workers.pool import slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 
@@ -25,3 +26,9 @@ def pool(scratch: Path) -> Iterator[ProcessWorkerPool]:
 @pytest.fixture
 def gate(tmp_path: Path) -> Gate:
     return Gate(tmp_path / "gate")
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SlotClock:
+    monkeypatch.setattr(slot, "time", made := SlotClock())
+    return made

@@ -17,6 +17,7 @@ from typing import Any
 
 import psutil
 import pytest
+from waiting import eventually
 from worker_orders import (
     Gate,
     forever,
@@ -32,7 +33,6 @@ from worker_orders import (
     start,
     telling,
     the_list,
-    wait_for,
     wait_until_gone,
     workers_of,
 )
@@ -130,25 +130,23 @@ def test_a_node_whose_program_has_blocked_sigchld_notices_ends(scratch: Path) ->
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
-@pytest.mark.real_time("it has half a second before the pool asks for a new worker")
 def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
     scratch: Path,
     gate: Gate,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(
-        idle, "REFILL_DELAY_S", 0.5
-    )  # the second worker is taken before others come
+    monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)  # the second worker is taken before any other
     with two_workers(scratch) as pool:
         worker = process_of(pool)
         former = fork_server_pid(worker)
         os.kill(former, signal.SIGKILL)
-        wait_for(lambda: fork_server_pid(worker) != former)
+        eventually(lambda: fork_server_pid(worker) != former)
         assert process_of(pool) == worker
         ends = start(pool, order(telling(gate, forever), [0]))
         os.kill(int(gate.wait()), signal.SIGKILL)
         assert "its exit status is unknown" in ends.failed().failure.message
+        pool.expect()
         assert all(fork_server_pid(other) != former for other in spare_pids(pool))
     assert "fork server killed by SIGKILL" in caplog.text
 
@@ -185,7 +183,7 @@ def test_a_worker_without_its_fork_server_ends_with_the_pool(scratch: Path, gate
         start(pool, order(telling(gate, forever), [0]))
         worker = int(gate.wait())
         os.kill(fork_server_pid(worker), signal.SIGKILL)
-        wait_for(lambda: workers_of() == [])
+        eventually(lambda: workers_of() == [])
         assert is_alive(worker)
     wait_until_gone(worker)
 
@@ -198,17 +196,16 @@ def test_a_worker_that_its_fork_server_has_paused_goes_on_when_that_dies(
         worker = psutil.Process(int(gate.wait()))
         former = fork_server_pid(worker.pid)
         os.killpg(worker.pid, signal.SIGSTOP)  # as it does when memory runs out
-        wait_for(lambda: worker.status() == psutil.STATUS_STOPPED)
+        eventually(lambda: worker.status() == psutil.STATUS_STOPPED)
         os.kill(former, signal.SIGKILL)
-        wait_for(lambda: worker.status() != psutil.STATUS_STOPPED)
+        eventually(lambda: worker.status() != psutil.STATUS_STOPPED)
 
 
-@pytest.mark.real_time("it has half a second before the pool asks for a new worker")
 def test_a_fork_server_that_is_suspended_is_replaced(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
-    monkeypatch.setattr(idle, "REFILL_DELAY_S", 0.5)  # none is asked of the fork server meanwhile
+    monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)  # none is asked of the fork server meanwhile
     with process_pool(scratch) as pool:
         assert spare_pids(pool)
         former = fork_server_pid(process_of(pool))
@@ -219,7 +216,7 @@ def test_a_fork_server_that_is_suspended_is_replaced(
             patch.setattr(forkserver_client, "FORK_WAIT_S", 0.0)
             for worker in workers_of():
                 worker.kill()
-            wait_for(lambda: not any(child.is_alive() for child in pool._idle._spares))
+            eventually(lambda: not any(child.is_alive() for child in pool._idle._spares))
             assert "not ready within" in start(pool, order(the_list, [])).failed().failure.message
         assert fork_server_pid(process_of(pool)) != former
         wait_until_gone(former)

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import numpy
 import pytest
+from waiting import eventually
 from worker_orders import (
     by_value,
     functions_of,
@@ -25,7 +26,6 @@ from worker_orders import (
     run,
     start,
     the_list,
-    wait_for,
 )
 
 from map_reduce.messages import Functions
@@ -62,7 +62,7 @@ def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> 
             was_ahead.extend(reported["is ahead"])
             return was_ahead[-2:] == [True, True]
 
-        wait_for(is_ahead_twice)
+        eventually(is_ahead_twice)
     assert was_ahead[:2] == [False, False]
     for numbers in zip(*drawn, strict=True):
         assert len(set(numbers)) == len(drawn)  # a fork that begins with packages has its own seeds
@@ -93,7 +93,7 @@ def test_the_packages_of_earlier_jobs_do_not_count_against_a_limit_of_memory(
     with process_pool(scratch, in_script=True) as pool:
         for _ in range(2):
             pool._spawner.learn(JobKey(next(jobs), b""), Imported(("bulky",), {}))
-        wait_for(lambda: run(pool, load, [0], job_id=next(jobs))["is ahead"] == [True])
+        eventually(lambda: run(pool, load, [0], job_id=next(jobs))["is ahead"] == [True])
         assert result_of(outcome_of_filling(60)) == {"size": [60]}
         assert "MemoryError" in str(outcome_of_filling(300))
 
@@ -130,12 +130,12 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
             return bool(begins_with_it)
 
         assert not is_ahead(b"one", "1")
-        wait_for(lambda: is_ahead(b"one", "1"))
+        eventually(lambda: is_ahead(b"one", "1"))
         assert not is_ahead(b"", "2")
         assert not is_ahead(b"two", "2")
         assert is_ahead(b"one", "1")
         monkeypatch.setattr(spawner, "PRELOADED_SERVERS_MAX", 1)
-        wait_for(lambda: is_ahead(b"two", "2"))
+        eventually(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
         monkeypatch.setattr(forkserver_client, "_installed_at", lambda: "a package was updated")
         assert not is_ahead(b"two", "2")
@@ -226,7 +226,7 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs(
             ahead = pool._spawner._preloads.get(b"")
             return ahead is not None and not ahead.is_possible
 
-        wait_for(is_refused)
+        eventually(is_refused)
         assert [*run(pool, name, [0], job_id="the last")] == ["lively"]
     del sys.modules["lively"]
 

@@ -16,10 +16,12 @@ from typing import Any
 
 import psutil
 import pytest
+from waiting import eventually
 from worker_orders import (
     NODE,
     WAIT_S,
     Gate,
+    SlotClock,
     files_in,
     forever,
     kill_idle,
@@ -32,7 +34,6 @@ from worker_orders import (
     start,
     telling,
     the_list,
-    wait_for,
     wait_until_gone,
     waiting_for_a_child,
     without_the_lock,
@@ -126,29 +127,34 @@ def test_processor_time_is_counted(pool: ProcessWorkerPool) -> None:
 # ------------------------------------------------------------------ how it ends
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
+def test_a_slot_wakes_by_itself_when_the_time_is_over(pool: ProcessWorkerPool) -> None:
+    ends = start(pool, order(lambda index, item: without_the_lock(), [0], timeout_s=0.1))
+    assert ends.failed().failure.kind == "TaskTimeoutError"
+
+
 @pytest.mark.parametrize("then", [forever, without_the_lock, waiting_for_a_child])
 def test_a_task_that_runs_too_long_is_ended(
-    pool: ProcessWorkerPool, gate: Gate, then: Callable[[], Any]
+    pool: ProcessWorkerPool, gate: Gate, clock: SlotClock, then: Callable[[], Any]
 ) -> None:
-    ends = start(pool, order(telling(gate, then), [0], timeout_s=0.3))
+    ends = start(pool, order(telling(gate, then), [0], timeout_s=77.5))
     pid = int(gate.wait())
-    failed = ends.failed()
+    failed = clock.run_out(pool, ends)
     assert (failed.failure.kind, failed.retry) == ("TaskTimeoutError", True)
-    for part in ("whole task 0, attempt 1", NODE, "0.3 s", "MR_MAX_TASK_TIMEOUT"):
+    for part in ("whole task 0, attempt 1", NODE, "77.5 s", "MR_MAX_TASK_TIMEOUT"):
         assert part in failed.failure.message
     wait_until_gone(pid)
     assert process_of(pool) != pid
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
-def test_a_timeout_reports_roughly_where_it_was(pool: ProcessWorkerPool) -> None:
+def test_a_timeout_reports_roughly_where_it_was(pool: ProcessWorkerPool, clock: SlotClock) -> None:
     def slow_third(index: int, item: Any) -> Any:
         if index == 2:
             forever()
         return []
 
-    failed = start(pool, order(slow_third, ["a", "b", "c"], timeout_s=1.0)).failed()
+    ends = start(pool, order(slow_third, ["a", "b", "c"]))
+    eventually(lambda: any(running.records == 3 for running in pool.running()))
+    failed = clock.run_out(pool, ends)
     assert re.search(r"(near|after about) .*2", failed.failure.message)
 
 
@@ -215,7 +221,6 @@ def test_a_traced_attempt_names_the_exact_record_it_died_at(
     assert re.search(rf"^  at .*\b{last}\b", failed.failure.message, re.MULTILINE)
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize(
     ("end", "cause", "sure"),
     [
@@ -227,16 +232,22 @@ def test_a_traced_attempt_names_the_exact_record_it_died_at(
     ids=["exit", "crash", "kill", "forever"],
 )
 def test_a_traced_attempt_reports_the_record_that_it_ended_at(
-    pool: ProcessWorkerPool, end: Callable[[], Any], cause: str, sure: bool
+    pool: ProcessWorkerPool,
+    gate: Gate,
+    clock: SlotClock,
+    end: Callable[[], Any],
+    cause: str,
+    sure: bool,
 ) -> None:
+    tell = telling(gate, end)
+
     def ends_at(index: int, item: Any) -> Any:
-        if index == 7:
-            end()
-        return []
+        return tell(index, item) if index == 7 else []
 
     items = [f"item no {number}" for number in range(20)]
-    timeout_s = 2.0 if end is forever else 60.0
-    suspect = start(pool, order(ends_at, items, careful=True, timeout_s=timeout_s)).failed().suspect
+    ends = start(pool, order(ends_at, items, careful=True))
+    gate.wait()
+    suspect = (clock.run_out(pool, ends) if end is forever else ends.failed()).suspect
     assert suspect is not None
     assert (suspect.phase, suspect.position, suspect.cause) == ("map", 7, cause)
     assert (suspect.bad.where, suspect.bad.record) == ("item 7", "'item no 7'")
@@ -311,7 +322,7 @@ def test_stopping_kills_the_process_and_its_children(pool: ProcessWorkerPool, ga
     ends = start(pool, order(telling(gate, waiting_for_a_child), [0]))
     pid = int(gate.wait())
     worker = psutil.Process(pid)
-    wait_for(lambda: bool(worker.children()))
+    eventually(lambda: bool(worker.children()))
     children = [child.pid for child in worker.children()]
     pool.stop("job", "whole", 0, 0)
     wait_until_gone(pid, *children)
@@ -489,7 +500,7 @@ def test_attempts_share_the_folder_of_their_process_and_leave_no_files_there(
     assert sorted(files_in(scratch)) == sorted(outputs)
     assert len(set(outputs)) == 2
     pool.stop("job")
-    wait_for(lambda: not any(path.is_dir() for path in scratch.iterdir()))
+    eventually(lambda: not any(path.is_dir() for path in scratch.iterdir()))
     for path in outputs:
         path.unlink()
 
@@ -551,6 +562,6 @@ def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
             gate.wait()
         monkeypatch.setattr(idle, "REFILL_DELAY_S", 10 * WAIT_S)
         pool.stop("job", "whole", 0)
-        wait_for(lambda: len(pool._idle._in_use) == 1)
+        eventually(lambda: len(pool._idle._in_use) == 1)
         with pool._lock:
             assert time.monotonic() + WAIT_S < pool._idle._refill_at_s() < math.inf

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -13,15 +12,17 @@ from typing import Any
 
 import pytest
 import worker_orders
+from waiting import eventually
 from worker_orders import (
+    TIMEOUT_S,
     Ends,
     Gate,
+    SlotClock,
     process_of,
     process_pool,
     result_of,
     run,
     start,
-    wait_for,
     wait_until_gone,
 )
 
@@ -33,7 +34,7 @@ pytestmark = pytest.mark.long
 
 AGES_S = 1e6
 
-order = partial(worker_orders.order, together=True)
+order = partial(worker_orders.order, together=True, timeout_s=AGES_S)
 
 
 @pytest.fixture(autouse=True)
@@ -94,7 +95,7 @@ def line_up(
     ends += [start(pool, order(where, [0], task=number)) for number in range(1, behind)]
     let_on(way_on)
     pid = int(gate.wait())
-    wait_for(lambda: pool._tasks.slots[0].ahead is not None)
+    eventually(lambda: pool._tasks.slots[0].ahead is not None)
     assert pool.busy() == 1 + behind
     assert [running.attempt.task for running in pool.running()] == [101]
     return pid, present, ends
@@ -151,7 +152,7 @@ def test_the_next_attempt_is_stopped_and_the_current_attempt_goes_on(
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
     pool.stop("job", "whole", 0)
-    wait_for(lambda: pool._tasks.slots[0].ahead is None)
+    eventually(lambda: pool._tasks.slots[0].ahead is None)
     assert pool.busy() == 1 + 3
     let_on(way_on)
     assert [pid_of(ended.outcome()) for ended in (present, *ends[1:])] == [pid] * 4
@@ -226,31 +227,26 @@ def test_a_pool_that_closes_reports_neither(scratch: Path, gate: Gate, way_on: G
     assert all(ended.is_empty for ended in (present, *ends))
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
-@pytest.mark.slow
 def test_the_deadline_of_the_next_attempt_is_counted_from_its_own_beginning(
-    pool: ProcessWorkerPool, gate: Gate, way_on: Gate
+    pool: ProcessWorkerPool, gate: Gate, way_on: Gate, clock: SlotClock
 ) -> None:
-    def take_longer_than_that() -> None:
-        threading.Event().wait(3.1)
-
-    _, present, ends = line_up(pool, gate, way_on, take_longer_than_that, timeout_s=3.0)
+    _, present, ends = line_up(pool, gate, way_on, timeout_s=AGES_S / 100)
+    clock.advance(pool, AGES_S / 10)
     let_on(way_on)
     pid_of(present.outcome())
     pid_of(ends[0].outcome())
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_the_current_attempt_runs_out_of_time_alone(
-    pool: ProcessWorkerPool, gate: Gate, way_on: Gate
+    pool: ProcessWorkerPool, gate: Gate, way_on: Gate, clock: SlotClock
 ) -> None:
     start(pool, order(held(gate, way_on), [0], task=100))
     gate.wait()
-    present = start(pool, order(held(gate, way_on), [0], task=101, timeout_s=0.2))
+    present = start(pool, order(held(gate, way_on), [0], task=101, timeout_s=TIMEOUT_S))
     ends = [start(pool, order(where, [0], task=number)) for number in range(4)]
     let_on(way_on)
     gate.wait()
-    assert "task 101," in present.failed().failure.message
+    assert "task 101," in clock.run_out(pool, present).failure.message
     assert len({pid_of(ended.outcome()) for ended in ends}) == 1
 
 
@@ -269,7 +265,7 @@ def test_none_waits_behind_a_long_one(
         let_on(way_on)
         pid_of(first.outcome())
         pid = int(gate.wait())  # in the long one, behind which the next one has been put
-        wait_for(lambda: all(slot.ahead is None for slot in pool._tasks.slots))
+        eventually(lambda: all(slot.ahead is None for slot in pool._tasks.slots))
         assert pool.busy() == 2 + 10
         let_on(other_way)
         assert {pid_of(ended.outcome()) for ended in (second, *ends)} == {other}

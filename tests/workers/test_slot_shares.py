@@ -2,14 +2,14 @@
 
 import itertools
 import math
-import threading
 from collections import Counter
 
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from worker_orders import order, result_of, start, wait_for
+from waiting import eventually, hang
+from worker_orders import order, result_of, start
 
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
@@ -20,7 +20,7 @@ TICK_S = 0.125
 
 
 def endless(index, item):
-    threading.Event().wait()
+    hang()
 
 
 ORDER = order(endless, [0])
@@ -326,4 +326,4 @@ def test_a_small_job_ends_while_endless_records_have_all_slots(pool):
         start(pool, order(endless, [0], job_id="long", task=task))
     small = start(pool, order(lambda index, item: [(item, 1)], ["a"], job_id="small"))
     assert result_of(small.outcome()) == {"a": [1]}
-    wait_for(lambda: [each.attempt.job_id for each in pool.running()] == ["long"] * pool.slots)
+    eventually(lambda: [each.attempt.job_id for each in pool.running()] == ["long"] * pool.slots)

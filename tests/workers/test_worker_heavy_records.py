@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import math
-import threading
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import msgspec
 import pytest
-from worker_orders import WAIT_S, Ends, Gate, files_in, forever, order, process_pool, start
+from waiting import eventually
+from worker_orders import (
+    WAIT_S,
+    Ends,
+    Gate,
+    SlotClock,
+    files_in,
+    forever,
+    order,
+    process_pool,
+    start,
+)
 
 from map_reduce.messages import MapOutput, MapWork, Rest, StartAttempt
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
+from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = pytest.mark.long
@@ -50,13 +61,25 @@ def test_records_behind_a_heavy_one_are_given_back_while_it_is_mapped(
     assert rests.empty()
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
-def test_each_record_has_the_time_of_an_attempt(pool: ProcessWorkerPool) -> None:
+def test_each_record_has_the_time_of_an_attempt(
+    pool: ProcessWorkerPool, tmp_path: Path, clock: SlotClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def slow(index: int, item: Any) -> Any:
-        threading.Event().wait(0.4)
+        eventually((tmp_path / str(index)).exists)
         return [(index, item)]
 
-    ends = start(pool, keeping_all(order(slow, [*range(4)], phase="map", timeout_s=1.0)))
+    def deadline_s(worker: Any, task: Assignment, record_deadline_s: float) -> float:
+        supervised.add(task.records)
+        return plain(worker, task, record_deadline_s)
+
+    supervised: set[int] = set()
+    plain = pool_slot._deadline_s
+    monkeypatch.setattr(pool_slot, "_deadline_s", deadline_s)
+    ends = start(pool, keeping_all(order(slow, [*range(4)], phase="map", timeout_s=1000)))
+    for index in range(4):
+        eventually(lambda index=index: index + 1 in supervised or not ends.is_empty)
+        clock.advance(pool, 400)
+        (tmp_path / str(index)).touch()
     outcome = ends.outcome()
     assert isinstance(outcome, MapOutput), outcome
     assert outcome.counts.records_in == 4

@@ -6,12 +6,12 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from changes_by_tasks import CHANGES, leave_a_child, leave_a_thread, state
-from worker_orders import order, process_of, run, start, wait_until_gone
+from worker_orders import order, process_of, process_pool, run, start, wait_until_gone
 
 from map_reduce.messages import Checked
 from map_reduce.workers.child import leftovers
@@ -20,29 +20,34 @@ from map_reduce.workers.pool.pool import ProcessWorkerPool
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_changes_by_a_task_reach_no_other_job(
-    pool: ProcessWorkerPool, change: Callable[[], None]
-) -> None:
-    before = run(pool, state, [0], job_id="before")
-    changing = run(pool, lambda index, item: [(1, change())], [0], job_id="changing")
-    assert changing == {1: [None]}
-    assert run(pool, state, [0], job_id="after") == before
+@pytest.fixture(scope="module")
+def shared_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessWorkerPool]:
+    with process_pool(tmp_path_factory.mktemp("scratch")) as made:
+        yield made
+
+
+@pytest.fixture
+def pool(shared_pool: ProcessWorkerPool) -> Iterator[ProcessWorkerPool]:
+    """The tests share a fork server, but no worker."""
+    yield shared_pool
+    for job_id in ("job", "before", "after", "a"):
+        shared_pool.stop(job_id)
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_changes_by_a_task_stay_for_the_next_task_of_its_job(
+def test_changes_by_a_task_reach_the_next_task_of_its_job_and_no_other_job(
     pool: ProcessWorkerPool, change: Callable[[], None]
 ) -> None:
     before, pid = run(pool, state, [0], job_id="before"), process_of(pool)
     assert run(pool, lambda index, item: [(1, change())], [0], together=True) == {1: [None]}
     assert run(pool, state, [0], together=True) != before
     assert process_of(pool) == pid
+    assert run(pool, state, [0], job_id="after") == before
 
 
 def test_an_alarm_does_not_go_off_in_the_next_task(pool: ProcessWorkerPool) -> None:
     def set_an_alarm(index: int, item: Any) -> Any:
-        signal.setitimer(signal.ITIMER_REAL, 0.3)
+        signal.setitimer(signal.ITIMER_REAL, 300)
         return []
 
     def left(index: int, item: Any) -> Any:

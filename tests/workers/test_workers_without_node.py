@@ -12,7 +12,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from worker_orders import Gate, is_alive, wait_for, wait_until_gone, workers_of
+from waiting import eventually
+from worker_orders import Gate, is_alive, wait_until_gone, workers_of
 
 pytestmark = pytest.mark.long
 
@@ -34,7 +35,7 @@ def node(work: str, gate: Gate, scratch: Path) -> Iterator[tuple[subprocess.Pope
         try:
             gate.wait()
             found = psutil.Process(process.pid)
-            wait_for(lambda: len(workers_of(process.pid)) == 3)  # one at work, and two in reserve
+            eventually(lambda: len(workers_of(process.pid)) == 3)  # one at work, and two in reserve
             yield process, [child.pid for child in found.children(recursive=True)]
         finally:
             process.kill()

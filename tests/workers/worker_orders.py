@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import SimpleQueue
@@ -18,6 +19,7 @@ from typing import Any
 
 import cloudpickle
 import psutil
+from waiting import eventually
 
 from map_reduce.messages import (
     AttemptId,
@@ -41,7 +43,8 @@ from map_reduce.workers.pool.pool import ProcessWorkerPool
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
 NODE = "127.0.0.1:4711"
-WAIT_S = 30.0
+WAIT_S = 60.0
+TIMEOUT_S = 100.0
 
 
 def total(key: Any, values: list[Any]) -> Any:
@@ -85,7 +88,7 @@ def order(
     phase: str = "whole",
     task: int = 0,
     number: int = 0,
-    timeout_s: float = 100.0,
+    timeout_s: float = TIMEOUT_S,
     careful: bool = False,
     functions: Functions | None = None,
     together: bool = False,
@@ -199,7 +202,7 @@ def kill_idle(pool: ProcessWorkerPool) -> int:
     pid = process_of(pool)
     [child] = [child for child in pool._idle._assigned if child.pid == pid]
     os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: not child.is_alive())
+    eventually(lambda: not child.is_alive())
     return pid
 
 
@@ -217,16 +220,28 @@ def is_alive(pid: int) -> bool:
 
 
 def wait_until_gone(*pids: int) -> None:
-    wait_for(lambda: not any(is_alive(pid) for pid in pids))
+    eventually(lambda: not any(is_alive(pid) for pid in pids))
 
 
-def wait_for(what: Callable[[], bool]) -> None:
-    pause = threading.Event()
-    for _ in range(1000):
-        if what():
-            return
-        pause.wait(0.01)
-    raise AssertionError("it did not come to be within 10 s")
+class SlotClock:
+    """The time of the slots. Tests move it on, so that no time limit has to be short."""
+
+    def __init__(self) -> None:
+        self._ahead_s = 0.0
+
+    def monotonic(self) -> float:
+        return time.monotonic() + self._ahead_s
+
+    def advance(self, pool: ProcessWorkerPool, seconds: float) -> None:
+        with pool._lock:
+            self._ahead_s += seconds
+            for slot in pool._tasks.slots:
+                slot.wake()
+
+    def run_out(self, pool: ProcessWorkerPool, ends: Ends) -> Failed:
+        """Move on until an attempt has failed. A report that is under way renews its time."""
+        eventually(lambda: not ends.is_empty or self.advance(pool, TIMEOUT_S))
+        return ends.failed()
 
 
 class Gate:
@@ -280,8 +295,8 @@ def descriptors() -> set[str]:
 def spare_pids(pool: ProcessWorkerPool) -> list[int]:
     """The processes that are ready for the next jobs, once there are as many as are wanted."""
     idle_workers = pool._idle
-    wait_for(lambda: len(idle_workers._spares) >= idle_workers._spares_wanted)
-    wait_for(lambda: all(child.is_alive() and child.ready for child in idle_workers._spares))
+    eventually(lambda: len(idle_workers._spares) >= idle_workers._spares_wanted)
+    eventually(lambda: all(child.is_alive() and child.ready for child in idle_workers._spares))
     return [child.pid for child in idle_workers._spares]
 
 
