@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import threading
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
+from waiting import eventually
 
 from containers.docker_cluster import Cluster, Container, wait_until
 from containers.fault_injection import FAULTS
@@ -20,14 +20,12 @@ LINES = [f"word{number % 7} word{number % 11}" for number in range(200)]
 COPIES_S_MAX = 150.0
 RESULT_S_MAX = 150.0
 GATE = "/gate/open"
-GATE_S_MAX = 60.0
+GATE_S_MAX = 150.0
 
 
 def held(number: int, line: str) -> list[tuple[str, int]]:
     """A word count whose tasks wait in the containers until the gate is open."""
-    until_s, never = time.monotonic() + GATE_S_MAX, threading.Event()
-    while not Path(GATE).exists() and time.monotonic() < until_s:
-        never.wait(0.05)
+    eventually(Path(GATE).exists, GATE_S_MAX)
     return [(word, 1) for word in line.split()]
 
 

@@ -30,11 +30,11 @@ from map_reduce.session.local_cluster import LocalCluster
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("browser"),
-    pytest.mark.real_time("the browser waits a limited time for each element"),
 ]
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync")
+WAIT_MS = 90_000
 WIDTHS = (360, 1280)
 EVIL = "<img src=x onerror=alert(1)>"
 
@@ -63,6 +63,7 @@ def script() -> Iterator[ServerInterface]:
 def opened(browser: Any, link: str, **options: Any) -> Iterator[Any]:
     """A page in a browser that was never here; nothing goes wrong in it, or leaves the machine."""
     context = browser.new_context(**options)
+    context.set_default_timeout(WAIT_MS)
     wrong: list[str] = []
     page = context.new_page()
     page.on("pageerror", lambda error: wrong.append(str(error)))
@@ -212,6 +213,7 @@ def test_a_link_is_for_one_browser(browser: Any, script: Any) -> None:
     with opened(browser, another) as page:
         page.get_by_role("heading", name="Jobs").wait_for()
     context = browser.new_context()
+    context.set_default_timeout(WAIT_MS)
     page = context.new_page()
     page.goto(link)
     page.get_by_text("This page opens by its link").wait_for()
@@ -340,6 +342,7 @@ def test_a_large_ring_is_drawn_as_a_whole(browser: Any) -> None:
         shown.close()
 
 
+@pytest.mark.real_time("a node that answers late is shown as silent")
 def test_a_node_dies_while_the_ring_is_looked_at(browser: Any) -> None:
     with (
         LocalCluster(4) as cluster,
@@ -353,7 +356,7 @@ def test_a_node_dies_while_the_ring_is_looked_at(browser: Any) -> None:
         fits(page)
         cluster.nodes[3].process.kill()
         page.locator("#health", has_text=str(cluster.nodes[3].address)).wait_for()
-        page.get_by_text("3 nodes up.").wait_for(timeout=60_000)
+        page.get_by_text("3 nodes up.").wait_for()
         assert page.locator(".node:not(.silent)").count() == 3
         page.get_by_role("link", name="Jobs", exact=True).click()
         page.get_by_text("task slots busy").wait_for()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
+from waiting import eventually
 
 from map_reduce.client.dashboard.auth import KEYS_MAX, SessionStore
 from map_reduce.client.dashboard.cache import FRESH_S, ResponseCache
@@ -315,8 +316,7 @@ def test_open_pages_see_the_end_before_the_server_goes() -> None:
     closing = threading.Thread(target=server.close, args=[60.0])
     closing.start()
     asked = jobs.asked
-    while jobs.asked == asked:  # a page asks again and again
-        ask(server, "/answers/jobs", **session)
+    eventually(lambda: ask(server, "/answers/jobs", **session) and jobs.asked > asked)  # as a page
     closing.join(30.0)
     assert not closing.is_alive()
 
@@ -327,8 +327,7 @@ def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> No
     early = answers.get("jobs")
     closing = threading.Thread(target=answers.drain, args=[30.0])
     closing.start()
-    while not (final := answers.get("jobs")).is_final:
-        closing.join(0.001)
+    final = eventually(lambda: (answer := answers.get("jobs")).is_final and answer)
     answers.mark_sent("jobs", early)
     closing.join(0.05)
     assert closing.is_alive()

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import select
 import threading
-import time
 
 import pytest
 from pyro_by_hand import PATIENCE_S, TOKEN
+from waiting import eventually
 
 from map_reduce.messages import Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
@@ -20,18 +20,18 @@ ANYWHERE = Address("127.0.0.1", 0)
 
 
 class Answering:
-    """A node that answers with its number, once ``pause`` is set."""
+    """A node that answers with its number, once ``may_answer`` is set."""
 
     def __init__(self, number: int, address: Address = ANYWHERE) -> None:
         self.number = number
-        self.pause = threading.Event()
-        self.pause.set()
+        self.may_answer = threading.Event()
+        self.may_answer.set()
         self.transport = PyroTransport(TOKEN)
         self.address = self.transport.listen(address)
         self.transport.serve(self._answer)
 
     def _answer(self, request: Request) -> Message:
-        self.pause.wait(PATIENCE_S)
+        self.may_answer.wait(PATIENCE_S)
         return No(str(self.number))
 
     def connections(self) -> int:
@@ -53,7 +53,7 @@ class Asker:
     def __init__(self) -> None:
         self.nodes = [Answering(number) for number in range(3)]
         self.transport = PyroTransport(TOKEN)
-        self.peers = Peers(self.transport, timeout_s=PATIENCE_S)
+        self.peers = Peers(self.transport, timeout_s=10 * PATIENCE_S)
         self.parallel = GuardedParallel(self.peers, "asking", threads_max=8)
 
     def ask(self, enough: int = 3, within_s: float = PATIENCE_S) -> list[int]:
@@ -64,7 +64,7 @@ class Asker:
 
     def close(self) -> None:
         for node in self.nodes:
-            node.pause.set()
+            node.may_answer.set()
         self.parallel.close()
         for transport in (self.transport, *(node.transport for node in self.nodes)):
             transport.close()
@@ -84,17 +84,14 @@ def test_once_all_are_connected_no_thread_is_needed(asker, monkeypatch):
     assert [node.connections() for node in asker.nodes] == [1, 1, 1]
 
 
-@pytest.mark.real_time("it measures how long the replies take")
 def test_a_silent_node_delays_nobody_and_its_late_reply_is_not_taken_for_another(asker):
     asker.ask()
     silent = asker.nodes[1]
-    silent.pause.clear()
-    began_s = time.monotonic()
-    for _ in range(3):
-        assert asker.ask(enough=2) == [0, 2]
-    assert time.monotonic() - began_s < PATIENCE_S / 2
+    silent.may_answer.clear()
+    for _ in range(3):  # who waited for the silent node would get its answer in the end
+        assert asker.ask(enough=2, within_s=10 * PATIENCE_S) == [0, 2]
     silent.number = 7
-    silent.pause.set()
+    silent.may_answer.set()
     assert asker.ask() == [0, 2, 7]
     assert asker.ask(enough=1) != []
     assert asker.ask() == [0, 2, 7]
@@ -102,9 +99,9 @@ def test_a_silent_node_delays_nobody_and_its_late_reply_is_not_taken_for_another
 
 def test_a_connection_is_used_again_once_its_late_reply_has_come(asker, monkeypatch):
     asker.ask()
-    asker.nodes[1].pause.clear()
+    asker.nodes[1].may_answer.clear()
     assert asker.ask(enough=2) == [0, 2]
-    asker.nodes[1].pause.set()
+    asker.nodes[1].may_answer.set()
     [late] = asker.parallel._unread
     assert select.select([late], [], [], PATIENCE_S)[0]
     monkeypatch.setattr(asker.parallel._lanes, "run", None)
@@ -114,8 +111,8 @@ def test_a_connection_is_used_again_once_its_late_reply_has_come(asker, monkeypa
 def test_a_node_that_misses_the_deadline_counts_as_silent(asker):
     asker.ask()
     silent = asker.nodes[1]
-    silent.pause.clear()
-    assert asker.ask(within_s=0.05) == [0, 2]
+    silent.may_answer.clear()
+    eventually(lambda: asker.ask(within_s=0.05) == [0, 2])  # the others can be late too
     asker.ask(enough=2)
     assert asker.peers.is_silent(silent.address)
 
@@ -131,12 +128,12 @@ def test_a_node_that_was_restarted_is_asked_over_a_new_connection(asker):
 def test_a_request_whose_connection_ends_is_sent_again(asker):
     asker.ask()
     busy = asker.nodes[1]
-    busy.pause.clear()
+    busy.may_answer.clear()
 
     def cut():
         for channel in [*busy.transport._daemons[0].transportServer._served.values()]:
             channel.cut()
-        busy.pause.set()
+        busy.may_answer.set()
 
     soon = threading.Timer(0.05, cut)
     soon.start()

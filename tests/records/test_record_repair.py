@@ -1,9 +1,8 @@
 """Nodes move records from lost members to new ones, and forget deleted records."""
 
-import threading
-
 import pytest
 from record_ring import GONE_AFTER_S, STEP_S, RecordRing
+from waiting import eventually
 
 from map_reduce.records import repair_plan, tombstones
 from map_reduce.records.disk_store import open_records
@@ -19,14 +18,9 @@ def members(ring, record):
     return ring.client.read(record).configs[-1]
 
 
-def await_all(nodes):
-    """Until each node has what is written: a majority is enough for who writes."""
-    pause = threading.Event()
-    for _ in range(2000):
-        if all(any(one.state for one in node.own.all_entries()) for node in nodes):
-            return
-        pause.wait(0.01)
-    raise AssertionError("some node has nothing")
+def all_have_it(nodes):
+    """Whether each node has what is written: a majority is enough for who writes."""
+    return all(any(one.state for one in node.own.all_entries()) for node in nodes)
 
 
 @pytest.fixture
@@ -84,7 +78,7 @@ def test_nodes_that_have_swapped_addresses_are_the_same_replicas(tmp_path):
     with ring:
         record = ring.record(members=3)
         write(ring, record, b"kept")
-        await_all(ring.nodes)
+        eventually(lambda: all_have_it(ring.nodes))
     for store in stores:
         store.close()
     ring, stores = ring_of("c", "a", "b")
@@ -111,7 +105,7 @@ def test_members_at_new_addresses_are_not_replaced_by_others(tmp_path):
             if record is None:
                 record = ring.record(members=3)
                 write(ring, record, b"kept")
-                await_all(ring.nodes[:3])
+                eventually(lambda: all_have_it(ring.nodes[:3]))
             ring.look(3 * GONE_AFTER_S)
             assert ring.client.read(record).epoch == 0
         for store in stores:
@@ -124,7 +118,7 @@ def test_a_new_node_at_the_address_of_one_that_has_moved_is_another(tmp_path):
         record = ring.record(members=3)
         moved = ring.nodes[0]
         write(ring, record, b"kept")
-        await_all(ring.nodes)
+        eventually(lambda: all_have_it(ring.nodes))
         ring.lose(moved)
         store.close()
         store = open_records(tmp_path)
@@ -175,7 +169,7 @@ def test_a_record_shrinks_once_its_lost_member_is_not_expected_back():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         write(ring, record, b"kept")
-        await_all(ring.nodes)
+        eventually(lambda: all_have_it(ring.nodes))
         ring.lose(ring.nodes[0])
         ring.look(3 * GONE_AFTER_S)
         assert members(ring, record) == record.members
@@ -189,7 +183,7 @@ def test_a_record_outlives_the_removal_of_all_nodes_but_one(index):
     with RecordRing(5, members_max=5) as ring:
         record = ring.record(members=5)
         write(ring, record, b"kept")
-        await_all(ring.nodes)
+        eventually(lambda: all_have_it(ring.nodes))
         for size in (3, 3, 1, 1):
             ring.nodes[index].care.leave(10)
             ring.lose(ring.nodes[index])

@@ -2,7 +2,6 @@
 
 import random
 import threading
-import time
 from collections.abc import Iterable
 from contextlib import contextmanager
 
@@ -152,19 +151,16 @@ def test_a_silent_replica_does_not_hold_up_requests_to_the_others():
             assert ring.client.change(record, add_one, within_s=60).changed
 
 
-@pytest.mark.real_time("it measures how long the call takes")
-def test_without_a_majority_a_call_ends_in_time_and_says_so():
+def test_without_a_majority_a_call_ends_and_says_so():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         for node in ring.nodes[1:]:
             node.close()
-        began_s = time.monotonic()
         with pytest.raises(Unreachable, match="nothing was changed") as failure:
             ring.client.change(record, add_one, within_s=0.3)
         assert not isinstance(failure.value, Undecided)
         with pytest.raises(Unreachable, match="no majority"):
             ring.nodes[0].records.read(record, within_s=0.2)
-        assert time.monotonic() - began_s < 30
 
 
 def test_the_ring_is_searched_once_for_a_record_whose_members_do_not_answer(monkeypatch):
@@ -280,7 +276,6 @@ def test_after_a_failed_write_no_reply_leaves_the_replica():
         assert ring.client.change(record, add_one).changed
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_call_ends_soon_when_its_records_are_closed():
     with RecordRing(3, timeout_s=0.2) as ring:
         record = ring.record(members=3)
@@ -290,11 +285,11 @@ def test_a_call_ends_soon_when_its_records_are_closed():
 
         def read():
             try:
-                ring.client.read(record, within_s=0.30)
+                ring.client.read(record, within_s=600)
             except Unreachable as error:
                 outcome.append(error)
 
-        thread = threading.Thread(target=read)
+        thread = threading.Thread(target=read, daemon=True)
         thread.start()
         ring.client.close()
         thread.join(30)

@@ -20,10 +20,9 @@ def test_only_the_last_warnings_are_kept_and_links_lose_their_secrets():
     assert "hidden" not in "".join(texts)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 def test_the_view_of_the_nodes_has_their_warnings():
-    with ChaosCluster(3) as cluster:
+    with ChaosCluster(3, settings={"MR_DEAD_AFTER": "1"}) as cluster:
         cluster.kill(cluster.running[-1])
         report = cluster.await_report(
             lambda report: any(node.log for node in report.nodes.values()), "a node warns", 60

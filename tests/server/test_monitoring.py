@@ -115,7 +115,6 @@ def test_health_has_the_words_for_what_is_wrong(server: MonitoringServer) -> Non
     assert ask(server.address, "/metrics").status == 200
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_frozen_node_is_noticed(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ import psutil
 import pytest
 from memory_ring import MemoryRing
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
+from waiting import hang
 
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
@@ -38,7 +39,7 @@ def total(word, counts):
 
 
 def stuck(number, item):
-    threading.Event().wait(600)
+    hang()
 
 
 def test_a_job_ends_with_its_node():

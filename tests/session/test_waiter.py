@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 
+from waiting import eventually
+
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.session.waiter import ChangeWaiter
@@ -59,8 +61,7 @@ def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
     event = Event()
     hearing = ChangeWaiter(event, is_notified=False)
     hearing.listen(1e-9)
-    while not hearing.was_held:
-        pass
+    eventually(lambda: hearing.was_held)
     hearing.pause(1.0, 2.0)
     assert event.waited_s == []
     hearing.listen(LONG_S)  # and is answered earlier: the node has no room

@@ -1,7 +1,5 @@
 """The wait of ``down`` after a host's node has stopped, on a ring of local processes."""
 
-import threading
-
 import pytest
 from waiting import eventually
 
@@ -11,21 +9,20 @@ from map_reduce.ssh_setup.state import Deployment
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
-pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes move records after a real timeout")]
+pytestmark = pytest.mark.long
 
 WAIT_S = 60
 
 
 def test_a_job_goes_on_while_three_nodes_become_one(tmp_path, monkeypatch):
-    def wait_for_gate(key, values):
+    def sum_when_open(key, values):
         (tmp_path / "held").touch()
-        while not (tmp_path / "open").exists():
-            threading.Event().wait(0.01)
+        eventually((tmp_path / "open").exists)
         return sum(values)
 
     with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring, ring.server() as server:
         monkeypatch.setattr(membership, "_open_session", lambda deployment, hosts: ring.access())
-        job = server.startup([1, 2, 3], lambda _, number: [("sum", number)], wait_for_gate)
+        job = server.startup([1, 2, 3], lambda _, number: [("sum", number)], sum_when_open)
         eventually((tmp_path / "held").exists)
         assert ring.await_copies().records.records
         *leaving, last = ring.nodes

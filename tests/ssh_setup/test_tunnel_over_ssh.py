@@ -43,7 +43,6 @@ pytestmark = [
     pytest.mark.skipif(
         "MAP_REDUCE_TEST_APART" not in os.environ, reason="needs scripts/suites/ssh"
     ),
-    pytest.mark.real_time("up and scripts wait a limited time for real nodes"),
 ]
 
 ROOT = Path(__file__).parents[2]
@@ -270,6 +269,7 @@ def test_a_key_reaches_the_functions_and_nobody_else(laptop):
     assert str({KEY: 30}) in laptop.run_python(laptop.write("key.py", KEY_JOB))
 
 
+@pytest.mark.real_time("a node that answers late is shown as silent")
 def test_commands_see_all_nodes(laptop):
     status = json.loads(laptop.run("status", "--json"))
     addresses = {f"{host.address}:9000" for host in laptop.nodes}
@@ -279,6 +279,7 @@ def test_commands_see_all_nodes(laptop):
     laptop.run("ring", "--wait=60")
 
 
+@pytest.mark.real_time("a node that answers late is shown as silent")
 def test_the_dashboard_shows_all_nodes(laptop):
     with laptop.start("-m", "map_reduce", "dashboard", "--no-browser") as dashboard:
         try:
@@ -304,6 +305,7 @@ def test_a_killed_script_leaves_no_ssh(laptop, run):
     laptop.await_no_process()
 
 
+@pytest.mark.real_time("a script looks for another way for a limited time")
 def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, run):
     old, new = (f"{address}/24" for address in LAPTOP_ADDRESSES)
     (ssh,) = laptop.await_tunnel()
@@ -323,6 +325,7 @@ def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, r
         laptop.change_network("link", "set", "up")
 
 
+@pytest.mark.real_time("a script looks for another way for a limited time")
 def test_a_script_changes_to_ssh_when_the_ports_close(laptop):
     closed, trusted = f"{LAPTOP_ADDRESSES[0]}/24", f"{SUBNET}.201/24"
     laptop.change_network("address", "delete", closed)
@@ -348,6 +351,7 @@ def test_a_second_machine_goes_through_a_host_without_a_node(laptop, tmp_path):
     assert len(json.loads(bob.run("status", "--json"))["nodes"]) == 3
 
 
+@pytest.mark.real_time("a script looks for another way for a limited time")
 def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
     laptop.has_cluster = False
     (host,) = laptop.await_tunnel().values()
@@ -357,6 +361,7 @@ def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
     assert not laptop.list_own_jobs()
 
 
+@pytest.mark.real_time("a script looks for another way for a limited time")
 def test_the_answer_is_right_when_the_host_of_the_tunnel_hangs(laptop, run):
     laptop.has_cluster = False
     (host,) = laptop.await_tunnel().values()

@@ -5,6 +5,7 @@ The first argument is a file, to which each login adds a line with its host and 
 
 import contextlib
 import os
+import signal
 import socket
 import sys
 import threading
@@ -64,7 +65,7 @@ def main(logins, *words):
         print(FAILURES[host], file=sys.stderr)
         sys.exit(255)
     if host == "frozen":
-        threading.Event().wait()
+        signal.pause()
     requests = listen(control)
     while True:
         with requests.accept()[0] as request:

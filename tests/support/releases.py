@@ -37,18 +37,18 @@ class Versions:
     """Runs Python in one folder of a user, with the code of a commit, or for None with this code.
 
     Args:
-        checkouts: where the code of commits is kept, if tests share it.
+        folder: a temporary folder of pytest. The code of commits is kept beside it, so that it is
+            compiled once for all tests.
     """
 
-    def __init__(self, folder: Path, checkouts: Path | None = None) -> None:
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.home = folder / "home"
         self.home.mkdir()
-        self._checkouts = checkouts or folder
 
     def start(self, commit: str | None, *arguments: str, errors: int) -> subprocess.Popen[str]:
         environment = os.environ | {
-            "PYTHONPATH": str(ROOT if commit is None else check_out(commit, self._checkouts)),
+            "PYTHONPATH": str(ROOT if commit is None else check_out(commit, self.folder.parent)),
             "XDG_STATE_HOME": str(self.folder / "state"),
             "XDG_CACHE_HOME": str(self.folder / "cache"),
         }

@@ -13,6 +13,7 @@ import psutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from waiting import eventually
 
 from map_reduce.testing import ChaosCluster, run_under_chaos, sequential
 
@@ -40,7 +41,6 @@ def test_the_reference_counts_as_counting_does(lines):
     assert [*sequential(lines, words, total)] == [*dict.fromkeys(every)]
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):
@@ -104,8 +104,7 @@ def test_paused_nodes_end_with_the_program_that_has_paused_them(tmp_path):
     )
     assert program.stdout is not None
     node = psutil.Process(int(program.stdout.readline()))
-    while node.status() != psutil.STATUS_STOPPED:
-        pass  # the kernel has yet to tell all its threads
+    eventually(lambda: node.status() == psutil.STATUS_STOPPED)  # all its threads have to be told
     program.kill()
     program.communicate()
     node.wait(60)

@@ -8,7 +8,6 @@ import os
 import pickle
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from decimal import Decimal
 from pathlib import Path
@@ -17,6 +16,7 @@ import psutil
 import pytest
 from attacks import ATTACKS
 from certificate_folders import FOREIGN_AUTHORITY, make_folder
+from waiting import take_time
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.messages import GetPiece, NoBlock, Request
@@ -32,12 +32,12 @@ pytestmark = pytest.mark.long
 SUPPORT = Path(__file__).parents[2] / "support"
 WAIT_S = 60.0
 MEMORY_MB_MAX = 150  # more than before, of a node: 320 connections, most with a thread and TLS
-ITEMS = 200
+ITEMS = 140
 TASK_S = 0.02
 
 
 def slow(number: int, item: int) -> list[tuple[int, int]]:
-    threading.Event().wait(TASK_S)  # as if it computed
+    take_time(TASK_S)  # as if it computed
     return [(item % 7, item)]
 
 
@@ -97,14 +97,14 @@ def test_a_job_is_right_whatever_strangers_do(
     foreign = make_folder(tmp_path / "eve", Role.CLIENT, authority=FOREIGN_AUTHORITY)
     if proof == "certificates":
         monkeypatch.setenv("MR_CERTS_FOLDER", str(make_folder(tmp_path / "n1")))
-    with LocalCluster(3, slots=1) as cluster:
+    with LocalCluster(2, slots=1) as cluster:
         ports = [port for node in cluster.nodes for port in ports_of(node.address)]
         before = memory_mb(cluster)
         with attackers(ports, marker, foreign) as attack_counts:
             with ServerInterface(str(cluster.nodes[1].address), quiet=True) as server:
                 assert server.startup(list(range(ITEMS)), slow, total).result(WAIT_S) == EXPECTED
             after = memory_mb(cluster)
-        assert len(cluster.running()) == 3
+        assert len(cluster.running()) == 2
         for grown in (there - here for here, there in zip(before, after, strict=True)):
             assert grown < MEMORY_MB_MAX
     assert not marker.exists()

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import random
-import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
+from waiting import eventually
 
 from map_reduce.blocks.disk_store import SET_ASIDE
 from map_reduce.messages import (
@@ -33,11 +34,12 @@ from map_reduce.records.record import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.session.cluster import connect
+from map_reduce.workers.pool.spawner import WorkerSpawner
 
-pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
+pytestmark = pytest.mark.long
 
-CLUSTER = ClusterConfig(stabilize_interval_s=0.05, dead_after_s=0.3)
-WAIT_S = 40
+CLUSTER = ClusterConfig(stabilize_interval_s=0.05, dead_after_s=0.3, request_timeout_s=10)
+"""The dead refuse at once, so only a slow machine would meet the limit for requests."""
 
 
 class Ring:
@@ -50,7 +52,7 @@ class Ring:
         for number in range(size):
             self.start(number)
         self.access = connect([self.nodes[0].address], MemoryTransport(self.network))
-        self.await_that(self.whole, "the ring is whole")
+        eventually(self.whole, what="the ring is whole")
 
     @property
     def nodes(self) -> list[Node]:
@@ -63,10 +65,12 @@ class Ring:
             host=EMBEDDED.host,
             port=0 if number is None else number + 1,
             slots=1,
+            handover_s_max=60,
             data_folder=self.folder and self.folder / str(number),
         )
         seeds = [node.address for node in self.nodes[:1]]
-        node = Node(transport, cluster=CLUSTER, config=config, join=seeds)
+        with mock.patch.object(WorkerSpawner, "prepare"):  # no task will need a fork server
+            node = Node(transport, cluster=CLUSTER, config=config, join=seeds)
         self.transports[node] = transport
         return node
 
@@ -114,16 +118,7 @@ class Ring:
 
     def await_health(self, refs: list[BlockRef]) -> None:
         """Until every block is on its replica group, and nowhere else."""
-        self.await_that(lambda: self.healthy(refs), "every block is on exactly its replica group")
-
-    @staticmethod
-    def await_that(holds, what: str) -> None:
-        pause = threading.Event()
-        for _ in range(WAIT_S * 50):
-            if holds():
-                return
-            pause.wait(0.02)
-        raise AssertionError(f"not within {WAIT_S} s: {what}")
+        eventually(lambda: self.healthy(refs), what="every block is on exactly its replica group")
 
     def moved_bytes(self) -> int:
         return sum(node.repair.bytes_moved for node in self.nodes)
@@ -164,6 +159,7 @@ def read_all(ring, refs):
     return all(len(ring.access.blocks.get(ref)) == ref.size_bytes for ref in refs)
 
 
+@pytest.mark.real_time("a copy whose transfer meets its time limit is sent again")
 def test_four_of_five_copies_may_die_one_after_another(ring_with):
     ring = ring_with(9)
     refs = ring.put(40)
@@ -174,7 +170,7 @@ def test_four_of_five_copies_may_die_one_after_another(ring_with):
         lost = sum(ref.size_bytes for ref in refs if ref in victim._parts.local.store.refs())
         ring.crash(victim)
         ring.await_health(refs)
-        ring.await_that(lambda: ring.moved_bytes() - before >= lost, "all is counted")  # noqa: B023
+        eventually(lambda: ring.moved_bytes() - before >= lost, what="all is counted")  # noqa: B023
         assert ring.moved_bytes() - before == lost, "as much moves as is missing"
     assert len(ring.nodes) == 5
     assert read_all(ring, refs)
@@ -206,7 +202,7 @@ def test_all_original_members_may_leave_one_by_one(ring_with):
     for node in ring.nodes:
         ring.start()
         ring.access.members()
-        ring.await_that(ring.whole, "all know the joiner")
+        eventually(ring.whole, what="all know the joiner")
         ring.leave(node)
         assert all(len(ring.holders(ref)) == 5 for ref in refs), "who left had handed over"
     ring.await_health(refs)
@@ -246,7 +242,7 @@ def test_blocks_of_an_ended_job_do_not_come_back(ring_with):
             ring.access.peers.request(node.address, EndJob("job", blocks=True), Done)
     assert deaf._parts.local.store.refs()
     ring.start()
-    ring.await_that(lambda: not any(map(ring.holders, refs)), "the job's blocks are gone")
+    eventually(lambda: not any(map(ring.holders, refs)), what="the job's blocks are gone")
     ring.await_health([kept])
     with pytest.raises(Exception, match="has ended"):
         ring.access.blocks.put("job/input/late", b"late")
@@ -261,7 +257,7 @@ def test_a_damaged_file_is_set_aside_and_replaced(ring_with, tmp_path, caplog):
     path.write_bytes(b"X" + good[1:])
     with caplog.at_level(logging.ERROR):
         assert ring.access.blocks.get(refs[2]) == good
-        ring.await_that(lambda: content(path) == good, "it is repaired")
+        eventually(lambda: content(path) == good, what="it is repaired")
     assert (path.parent / SET_ASIDE / path.name).read_bytes() == b"X" + good[1:]
     assert "does not match its checksum" in caplog.text
     assert str(path) in caplog.text
@@ -281,7 +277,7 @@ def test_a_restarted_node_has_its_blocks_and_mends_those_that_suffered(ring_with
     inode = paths[2].stat().st_ino
     again = ring.start(2)
 
-    ring.await_that(lambda: [*map(content, paths)] == contents, "all are whole again")
+    eventually(lambda: [*map(content, paths)] == contents, what="all are whole again")
     assert paths[2].stat().st_ino == inode, "what was sound stays where it was"
     assert again.repair.bytes_moved <= sum(len(contents[n]) for n in (0, 1, 3))
     set_aside = {path.name for path in (tmp_path / "2" / SET_ASIDE).iterdir()}

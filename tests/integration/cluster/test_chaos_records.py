@@ -1,8 +1,7 @@
 """Records on rings of real processes: members are killed, lose their memory, and get it back."""
 
-import threading
-
 import pytest
+from waiting import eventually
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import identifier_of
@@ -10,18 +9,9 @@ from map_reduce.records.record import Birth
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
 
-pytestmark = [pytest.mark.real_time("nodes notice a death by real timeouts"), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 WAIT_S = 60
-
-
-def await_that(holds, what):
-    pause = threading.Event()
-    for _ in range(WAIT_S * 10):
-        if holds():
-            return
-        pause.wait(0.1)
-    raise AssertionError(f"not within {WAIT_S} s: {what}")
 
 
 def node_of(cluster, replica):
@@ -49,7 +39,7 @@ def test_a_record_moves_off_a_killed_member_and_the_next_one_may_be_killed_too(k
                     state = access.records.read(record)
                     return len(state.configs) == 1 and lost[-1] not in state.configs[0]
 
-                await_that(moved, "the record has moved")
+                eventually(moved, what="the move of the record")
             assert access.records.read(record).value == b"kept"
         finally:
             access.close()
@@ -80,6 +70,7 @@ def test_a_ring_whose_nodes_were_all_killed_at_once_has_its_records_again():
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("keep_data", [False, True])
+@pytest.mark.real_time("it needs a number of operations within a fixed time")
 def test_the_history_of_records_on_a_ring_under_faults_is_linearizable(keep_data):
     with ChaosCluster(5, keep_data=keep_data, settings=SETTINGS) as cluster:
         print(f"seed {cluster.seed}")

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import random
 import statistics
 import subprocess
 import sys
-import threading
 from itertools import pairwise
 
 import pytest
+from waiting import eventually
 
 from cluster import lookups
 from map_reduce.blocks.disk_store import PART_SUFFIX, SET_ASIDE
@@ -21,7 +22,7 @@ from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos import check_lookups, ring_under_chaos
 from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
 
-pytestmark = [pytest.mark.real_time("nodes notice a death by real timeouts"), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 QUICK = {"MR_DEAD_AFTER": "1", "MR_STABILIZE_INTERVAL": "0.1", "MR_REQUEST_TIMEOUT": "0.3"}
 """A pause of more than a second is a death, and the ring closes over it at once."""
@@ -68,7 +69,7 @@ def test_a_ring_that_is_killed_paused_restarted_and_left_is_reported_as_it_is():
         assert first.number == random.Random(1).choice([0, 1, 2]), "the seed decides"
         second = cluster.pause_random()
         (third,) = cluster.running
-        cluster.await_report(lambda report: report.census.cut_off() != (), "one is cut off", 30)
+        cluster.await_report(lambda report: report.census.cut_off() != (), "one is cut off", 60)
         broken = ring_command(cluster)
         assert broken.returncode == 1
         assert "NOT WHOLE" in broken.stdout
@@ -116,13 +117,20 @@ def files_of(node):
     return sorted(path for path in blocks if not path.name.endswith(PART_SUFFIX))
 
 
+def contents_of(node):
+    """None if a file is just being set aside."""
+    with contextlib.suppress(FileNotFoundError):
+        return {path.name: path.read_bytes() for path in files_of(node)}
+    return None
+
+
 def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them():
-    with ChaosCluster(4, seed=3, keep_data=True, settings=QUICK) as cluster:
+    with ChaosCluster(3, seed=3, keep_data=True, settings=QUICK) as cluster:
         blocks = put(cluster, 30)
         cluster.await_copies()
         victim = cluster.nodes[2]
         cluster.kill(victim)
-        sound = {path.name: path.read_bytes() for path in files_of(victim)}
+        sound = contents_of(victim)
         assert len(sound) == 30
         cut, flipped, gone, kept = files_of(victim)[:4]
         cut.write_bytes(cut.read_bytes()[:-7])
@@ -133,12 +141,7 @@ def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them(
         cluster.restart(victim)
         cluster.await_copies()
 
-        pause = threading.Event()
-        for _ in range(600):  # damage is found in the background
-            if {path.name: path.read_bytes() for path in files_of(victim)} == sound:
-                break
-            pause.wait(0.1)
-        assert {path.name: path.read_bytes() for path in files_of(victim)} == sound
+        eventually(lambda: contents_of(victim) == sound)  # damage is found in the background
         assert kept.stat().st_ino == inode, "what was sound stays where it was"
         assert not half.exists()
         set_aside = {path.name for path in (victim.data_folder / SET_ASIDE).iterdir()}
@@ -164,6 +167,7 @@ def test_a_ring_whose_nodes_all_died_has_its_blocks_when_they_are_back():
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("a request that meets its time limit is followed by another")
 def test_a_lookup_on_a_quiet_ring_of_eight_costs_two_requests_at_most_in_the_median():
     with ChaosCluster(8) as cluster:
         by_one, _ = lookups.measure(cluster, 300, knows_all=False)
@@ -212,6 +216,7 @@ def test_two_of_a_group_at_the_same_instant_and_four_one_after_another():
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("keep_data", [False, True])
+@pytest.mark.real_time("faults come at fixed times, whether or not the ring has recovered")
 def test_eight_nodes_under_random_faults(keep_data):
     with ChaosCluster(8, keep_data=keep_data) as cluster:
         print(f"seed {cluster.seed}")

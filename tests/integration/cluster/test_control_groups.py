@@ -6,13 +6,13 @@ import contextlib
 import os
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapError, WorkerDiedError
@@ -73,13 +73,12 @@ class Group:
         return int(dict(line.split() for line in lines)["oom_kill"])
 
     def close(self) -> None:
-        pause = threading.Event()
-        for _ in range(WAIT_S * 100):
+        def is_removed() -> bool:
             with contextlib.suppress(OSError):  # its last process is just ending
                 self.folder.rmdir()
-                return
-            pause.wait(0.01)
-        raise AssertionError(f"{self.folder} is still in use")
+            return not self.folder.exists()
+
+        eventually(is_removed, what=f"the removal of {self.folder}")
 
 
 @pytest.fixture

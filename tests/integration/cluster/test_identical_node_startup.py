@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 from memory_ring import QUICK
 from transport_in_memory import MemoryNetwork, MemoryTransport
+from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.messages.identifiers import Address
@@ -42,6 +42,8 @@ class Alike:
         self.environ = {
             **os.environ,
             "MR_CLUSTER_ID": "alike",
+            "MR_DEAD_AFTER": "2",
+            "MR_STABILIZE_INTERVAL": "0.2",
             "MAP_REDUCE_CLUSTER_FILE": str(folder / "cluster.json"),
             "TMPDIR": str(folder),  # what is left of killed nodes goes with it
         }
@@ -92,7 +94,6 @@ def alike(tmp_path: Path) -> Iterator[Alike]:
     nodes.kill_all()
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_all_have_died(
     alike: Alike,
 ) -> None:
@@ -106,9 +107,7 @@ def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_a
         job = server.startup(
             [1, 2, 3], lambda n, item: [("all", item)], lambda key, items: sum(items)
         )
-        never = threading.Event()
-        while job.state != "done":  # its results are not fetched, as that would release it
-            never.wait(0.05)
+        eventually(lambda: job.state == "done")  # to fetch its results would release it
 
     alike.kill_all()
     assert alike.call("ping", "--address", alike.addresses[1]).returncode == 1
@@ -137,31 +136,26 @@ def test_a_node_returns_to_its_ring_whatever_its_join_address(
         nodes.append(Node(MemoryTransport(network), cluster=QUICK, config=config, join=seeds))
 
     def are_one_ring() -> bool:
-        pause = threading.Event()
-        for _ in range(500):
-            known = [
-                node._parts.repair.services.ring._member._whole_ring
-                for node in nodes
-                if node._parts.repair.services
-            ]
-            if known == [(node.peers.member,) for node in reversed(nodes)]:
-                return True
-            pause.wait(0.01)
-        return False
+        known = [
+            node._parts.repair.services.ring._member._whole_ring
+            for node in nodes
+            if node._parts.repair.services
+        ]
+        return known == [(node.peers.member,) for node in reversed(nodes)]
 
     try:
         start(1)
         start(2, nodes[0].address)
-        assert are_one_ring()
+        eventually(are_one_ring)
         for node in nodes:
             assert node._parts.repair.services is not None
             node._count_nodes(node._parts.repair.services)
         nodes.pop(0).close()
         start(1)  # by the command that has begun the ring
-        assert are_one_ring()
+        eventually(are_one_ring)
         nodes.pop(0).close()
         start(2, Address("embedded", 9))  # which is gone for good
-        assert are_one_ring()
+        eventually(are_one_ring)
         nodes.pop(0).close()
         start(1, cluster_id="another")
         assert nodes[1]._parts.ring.service.view()[1] == (nodes[1].peers.member,)

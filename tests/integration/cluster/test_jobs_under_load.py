@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from memory_ring import MemoryRing
+from waiting import eventually, hang
 
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
@@ -80,7 +81,6 @@ def test_many_threads_submit_at_once(embedded: ServerInterface) -> None:
     assert results == [expected(5000 if number % 10 == 0 else 100) for number in range(40)]
 
 
-@pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_many_clients_of_a_ring_with_little_time_to_answer() -> None:
     ring = MemoryRing(3)
     try:
@@ -107,15 +107,13 @@ def occupied(embedded: ServerInterface, tmp_path: Path) -> Iterator[ServerInterf
             return []
 
     job = embedded.startup(range(40), wait, total)
-    pause = threading.Event()
-    while not begun.exists() or len(list(begun.iterdir())) < 2:
-        assert not pause.wait(0.01)
+    eventually(lambda: begun.exists() and len([*begun.iterdir()]) >= 2)
     yield embedded
     job.cancel()
 
 
 def slow(number: int, item: Any) -> list[tuple[int, int]]:
-    threading.Event().wait(WAIT_S)
+    hang()
     return []
 
 

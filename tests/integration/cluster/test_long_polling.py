@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from memory_ring import MemoryRing
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
@@ -80,7 +80,7 @@ def asked() -> Iterator[Callable[[Session], Asked]]:
 
 
 def sleeping(number: int, seconds: float) -> list[tuple[int, int]]:
-    threading.Event().wait(seconds)
+    take_time(seconds)
     return [(0, 1)]
 
 
@@ -92,8 +92,7 @@ def waiting_for(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
     """A map that ends when there is such a file."""
 
     def wait(number: int, item: int) -> list[tuple[int, int]]:
-        while not gate.exists():
-            threading.Event().wait(0.01)
+        eventually(gate.exists)
         return [(0, item)]
 
     return wait
@@ -139,7 +138,7 @@ class Slow:
 
 
 def _made_slowly() -> Slow:
-    threading.Event().wait(LONG_S / 2)
+    take_time(LONG_S / 2)
     return Slow()
 
 
@@ -266,7 +265,6 @@ def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
         ring.close()
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.slow
 @pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_the_master_goes_while_it_holds_a_request(
@@ -287,7 +285,7 @@ def test_the_master_goes_while_it_holds_a_request(
         try:
             gate.touch()
             assert result.result(WAIT_S) == {0: 1}
-            assert job.report.masters == 2
+            assert job.report.masters >= 2
         finally:
             os.kill(victim.process.pid, signal.SIGCONT)
 

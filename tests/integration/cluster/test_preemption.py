@@ -1,14 +1,12 @@
 """Long tasks give their records back when another job needs their slot. Each is mapped once."""
 
-import threading
-
 import pytest
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.testing import ChaosCluster
 
-pytestmark = [pytest.mark.long, pytest.mark.real_time("tasks are preempted after real waits")]
+pytestmark = pytest.mark.long
 
 
 class SlowFunction:
@@ -22,7 +20,7 @@ class SlowFunction:
         with self.log.open("a") as log:
             log.write(f"{number}\n")
         if not self.in_a_hurry.exists():
-            threading.Event().wait(0.5)
+            take_time(0.5)
         return number
 
     def calls(self):

@@ -13,7 +13,7 @@ import threading
 import psutil
 import pytest
 from msgspec.structs import replace
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.status import cluster_status
@@ -23,6 +23,7 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.testing import ChaosCluster
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.workers.interpreter import HAS_FORK_SERVER
 
@@ -50,9 +51,11 @@ TEXT = [f"common word{number % 50} x{number}" for number in range(3000)]
 COUNTS = {"common": 3000} | {f"word{n}": 60 for n in range(50)} | {f"x{n}": 1 for n in range(3000)}
 
 
-def test_many_splits_run_on_all_nodes(ring, local_cluster):
+def test_many_splits_run_on_all_nodes(ring, local_cluster, tmp_path):
     def whereabouts(number, line):
-        threading.Event().wait(0.001)  # long enough that no node can do it all
+        (tmp_path / str(os.getppid())).touch()
+        if len(os.listdir(tmp_path)) < 3:
+            take_time(0.03)  # so long that two nodes cannot do it all while the third starts
         return [(os.getppid(), 1)]
 
     places = ring.startup(TEXT, whereabouts, total).result(WAIT_S)
@@ -152,15 +155,17 @@ def test_jobs_from_several_threads(ring):
 
 def test_progress_never_goes_back(ring):
     def slow(number, item):
-        threading.Event().wait(0.002)
+        take_time(0.002)
         return [(item % 5, 1)]
 
     job = ring.startup(list(range(400)), slow, total)
     seen = []
-    pause = threading.Event()
-    while not seen or seen[-1].phase not in ("done", "failed"):
+
+    def has_ended():
         seen.append(job.progress)
-        pause.wait(0.01)
+        return seen[-1].phase in ("done", "failed")
+
+    eventually(has_ended)
     assert seen[-1].phase == "done"
     assert seen[-1].records == 400
     assert seen[-1].fraction == 1.0
@@ -179,17 +184,15 @@ def test_an_error_names_the_node(ring, local_cluster):
 
 def test_nothing_is_kept_of_released_jobs():
     """On a ring of its own, since other tests leave jobs on the shared one."""
-    with LocalCluster(3) as cluster, ServerInterface(str(cluster.nodes[1].address)) as server:
+    with LocalCluster(2) as cluster, ServerInterface(str(cluster.nodes[1].address)) as server:
 
         def nodes():
             return cluster_status(str(cluster.nodes[0].address)).nodes
 
-        # A node that the master does not know hears of the job's end only at its next repair.
-        eventually(lambda: all(node.nodes_known == 3 for node in nodes()))
         server.startup(TEXT, words, total).result(WAIT_S)
         before_repair_s = NodeConfig().repair_interval_s / 2
         eventually(lambda: not any(node.blocks or node.jobs for node in nodes()), before_repair_s)
-        assert len(nodes()) == 3
+        assert len(nodes()) == 2
 
 
 def test_status_shows_nodes_and_their_places(local_cluster):
@@ -219,45 +222,25 @@ def test_a_node_with_other_settings_may_not_join(local_cluster):
         )
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
-def test_a_node_that_only_works_for_a_job_may_die():
-    with (
-        LocalCluster(4) as cluster,
-        ServerInterface(str(cluster.nodes[0].address), quiet=True) as s,
-    ):
+def test_a_job_outlasts_a_pause_of_its_master_and_the_death_of_another_node(tmp_path):
+    gate = tmp_path / "gate"
 
-        def slow(number, item):
-            threading.Event().wait(0.02)
-            return [(item % 10, number)]
+    def slow(number, item):
+        if not gate.exists():
+            take_time(0.02)
+        if number == 399:
+            eventually(gate.exists)
+        return [(item % 10, number)]
 
-        job = s.startup(list(range(400)), slow, lambda key, values: values)
-        pause = threading.Event()
-        while job.progress.records < 40:
-            pause.wait(0.01)
-        victim = next(node for node in cluster.nodes[1:] if str(node.address) != job.master)
-        os.kill(victim.process.pid, signal.SIGKILL)
-        expected = {n: list(range(n, 400, 10)) for n in range(10)}
-        assert job.result(WAIT_S) == expected
-
-
-@pytest.mark.real_time("nodes notice a death by real timeouts")
-def test_a_master_that_pauses_for_a_second_keeps_its_job():
-    with (
-        LocalCluster(2) as cluster,
-        ServerInterface(str(cluster.nodes[0].address), quiet=True) as s,
-    ):
-
-        def slow(number, item):
-            threading.Event().wait(0.02)
-            return [(item % 3, 1)]
-
-        job = s.startup(list(range(60)), slow, total)
-        (master,) = [n for n in cluster.nodes if str(n.address) == job.master]
-        os.kill(master.process.pid, signal.SIGSTOP)
-        timer = threading.Timer(1.0, os.kill, (master.process.pid, signal.SIGCONT))
-        timer.start()
-        assert job.result(WAIT_S) == {0: 20, 1: 20, 2: 20}
-        timer.join()
+    with ChaosCluster(3) as cluster, cluster.server() as server:
+        job = server.startup(list(range(400)), slow, lambda key, values: values)
+        master = cluster.node_at(eventually(lambda: job.master))
+        cluster.pause(master, for_s=1.0)
+        eventually(lambda: not cluster.paused)
+        eventually(lambda: job.progress.records >= 40)
+        cluster.kill(next(node for node in cluster.nodes[1:] if node is not master))
+        gate.touch()
+        assert job.result(WAIT_S) == {n: list(range(n, 400, 10)) for n in range(10)}
 
 
 def test_nodes_that_are_told_to_stop_end_in_order(capfd):
@@ -279,13 +262,11 @@ def test_workers_end_with_their_node_even_when_it_is_killed():
                 pass
 
         s.startup(list(range(64)), stuck, total)
-        pause = threading.Event()
         process = psutil.Process(node.process.pid)
-        while len(process.children(recursive=True)) < 2 + HAS_FORK_SERVER:
-            pause.wait(0.01)
+        eventually(lambda: len(process.children(recursive=True)) >= 2 + HAS_FORK_SERVER)
         workers = process.children(recursive=True)
         os.kill(node.process.pid, signal.SIGKILL)
-        _, alive = psutil.wait_procs(workers, timeout=10)
+        _, alive = psutil.wait_procs(workers, timeout=WAIT_S)
         assert not alive
 
 

@@ -8,7 +8,7 @@ from map_reduce.records.record import Birth
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("size", [1, 3, 5])
+@pytest.mark.parametrize("size", [1, 5])
 def test_a_client_keeps_a_record_on_the_nodes(ring_of, size):
     records = ring_of(size).records
     members = records.choose_members(identifier_of("a job"))

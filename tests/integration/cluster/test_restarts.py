@@ -1,16 +1,15 @@
 """Nodes with data folders are killed, and go on with their jobs from the outputs on their disks."""
 
-import threading
 from collections import Counter
 
 import pytest
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import counter
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
-pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
+pytestmark = pytest.mark.long
 
 WAIT_S = 60
 ITEMS = list(range(120))
@@ -21,19 +20,18 @@ def start_until_reduce(server, folder):
     """Start a job whose reduce tasks wait for the file "open". Its maps are in the ledger then."""
 
     def note_call(number, item):
-        threading.Event().wait(0.02)  # so that the input is divided among several tasks
+        take_time(0.02)  # so that the input is divided among several tasks
         counter("mapped").add()
         with open(folder / "calls", "a") as file:
             file.write(f"{item}\n")
         return [(item % 5, item)]
 
-    def wait_for_gate(key, values):
+    def collect_when_open(key, values):
         (folder / "held").touch()
-        while not (folder / "open").exists():
-            threading.Event().wait(0.01)
+        eventually((folder / "open").exists)
         return list(values)
 
-    job = server.startup(ITEMS, note_call, wait_for_gate)
+    job = server.startup(ITEMS, note_call, collect_when_open)
     eventually((folder / "held").exists)
     return job
 
@@ -70,6 +68,7 @@ def test_after_a_power_cut_only_damaged_outputs_are_made_again(tmp_path):
         eventually(lambda: not map_outputs(node) and not [*attempts.iterdir()])
 
 
+@pytest.mark.real_time("the outputs of a node that returns too late are made again")
 def test_a_ring_whose_nodes_return_one_by_one_gives_the_result_and_cleans_up(tmp_path):
     with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring, ring.server() as server:
         job = start_until_reduce(server, tmp_path)

@@ -406,14 +406,9 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-@pytest.fixture(scope="module")
-def checkouts(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("releases")
-
-
 @pytest.fixture
-def versions(tmp_path: Path, checkouts: Path) -> Versions:
-    versions = Versions(tmp_path, checkouts)
+def versions(tmp_path: Path) -> Versions:
+    versions = Versions(tmp_path)
     for name, text in FILES.items():
         (versions.home / name).write_text(text)
     (versions.home / "packed.gz").write_bytes(gzip.compress(b"a\nb\n"))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import cast
 
 import pytest
 from memory_ring import MemoryRing
+from waiting import eventually
 
 from map_reduce.client import acceptance
 from map_reduce.client.handle import JobHandle
@@ -29,7 +29,7 @@ from map_reduce.session.waiter import ChangeWaiter
 pytestmark = pytest.mark.long
 
 ITEMS = 40
-WAIT_S = 30.0
+WAIT_S = 60.0
 CLEAN_S = 90.0  # a node that a busy machine let miss a job's end hears of it when it next repairs
 LONG = "x" * 10_000  # so that the input is stored in blocks
 
@@ -45,26 +45,15 @@ def total(rest: int, lengths: list[int]) -> int:
 EXPECTED = {rest: len(range(rest, ITEMS, 3)) * len(LONG) for rest in range(3)}
 
 
-def await_that(holds: Callable[[], bool], what: str, within_s: float = WAIT_S) -> None:
-    until_s = time.monotonic() + within_s
-    pause = threading.Event()
-    while not holds():
-        assert time.monotonic() < until_s, f"{what} did not come true"
-        pause.wait(0.02)
-
-
-def await_members(ring: MemoryRing) -> None:
-    nodes = {node.address for node in ring.nodes}
-    await_that(
-        lambda: {member.address for member in ring.access.members()} == nodes, "a whole ring"
-    )
+def is_whole(ring: MemoryRing) -> bool:
+    return {member.address for member in ring.access.members()} == {n.address for n in ring.nodes}
 
 
 @pytest.fixture
 def ring() -> Iterator[MemoryRing]:
     memory_ring = MemoryRing(3)
     try:
-        await_members(memory_ring)
+        eventually(lambda: is_whole(memory_ring))
         yield memory_ring
     finally:
         memory_ring.close()
@@ -74,10 +63,10 @@ def replace_others(ring: MemoryRing) -> None:
     """Two nodes join, and two of the first three leave, with the records that they hold."""
     ring.add()
     ring.add()
-    await_members(ring)
+    eventually(lambda: is_whole(ring))
     for node in [ring.nodes.pop(1), ring.nodes.pop(1)]:
         node.close()
-    await_members(ring)
+    eventually(lambda: is_whole(ring))
 
 
 def is_clean(ring: MemoryRing) -> bool:
@@ -99,7 +88,7 @@ def test_a_majority_is_lost_while_the_input_is_stored(
     assert "is submitted again" in caplog.text
     job = JobHandle(ring.access, submitted, "", show_progress=False)
     assert job.result(WAIT_S) == EXPECTED
-    await_that(lambda: is_clean(ring), "nothing left of either job", CLEAN_S)
+    eventually(lambda: is_clean(ring), CLEAN_S)
 
 
 def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
@@ -113,19 +102,11 @@ def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
 
 
 def test_nodes_forget_the_places_of_a_jobs_records_with_the_job(ring: MemoryRing) -> None:
-    def all_know_all() -> bool:
-        return all(
-            len(node._parts.masters._context.nodes()) == len(ring.nodes) for node in ring.nodes
-        )
-
-    await_that(all_know_all, "nodes that would tell all of a job's end")
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     job = JobHandle(ring.access, submitted, "", show_progress=False)
     assert job.result(WAIT_S) == EXPECTED
-    await_that(lambda: is_clean(ring), "a job's end", CLEAN_S)
-    await_that(
-        lambda: not any(node.records._proposer._known for node in ring.nodes), "its oblivion"
-    )
+    eventually(lambda: is_clean(ring), CLEAN_S)
+    eventually(lambda: not any(node.records._proposer._known for node in ring.nodes))
 
 
 HERE = [Replica(Address("node", port), port) for port in (1, 2, 3)]
@@ -157,14 +138,12 @@ def test_members_that_lost_their_memory_are_gone(monkeypatch: pytest.MonkeyPatch
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_silent_members_are_gone_when_they_have_left_the_ring(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert not seen({HERE[0]: HERE[0]}, HERE[:1], monkeypatch)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.parametrize(
     "answers",
     [{HERE[0]: HERE[0]}, dict.fromkeys(HERE), {HERE[0]: Replica(HERE[0].address, 9)}],

@@ -6,25 +6,26 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from contextlib import contextmanager
 
+import psutil
 import pytest
-from waiting import eventually
+from waiting import eventually, take_time
 
+from map_reduce import Options
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, JobCancelledError, JobLostError
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.long, pytest.mark.real_time("nodes notice a death by real timeouts")]
+pytestmark = pytest.mark.long
 
 WAIT_S = 60
 
 
 @pytest.fixture
 def cluster():
-    with LocalCluster(4, slots=1) as local_cluster:
+    with LocalCluster(3, slots=1) as local_cluster:
         yield local_cluster
 
 
@@ -46,99 +47,85 @@ def kill(node):
     node.process.wait()
 
 
-def await_full_groups(cluster, server):
+def have_full_groups(cluster, server):
     """A ring that has just closed may know fewer successors, and blocks have fewer copies then."""
-    others = len(cluster.nodes) - 1
-
-    def are_full():
-        abouts = [
-            server._session.peers.request(node.address, GetNode(), NodeStatus)
-            for node in cluster.nodes
-        ]
-        return all(len(status.successors) == others for status in abouts)
-
-    eventually(are_full)
-
-
-def marked(folder, kind):
-    """A function for workers that leaves a mark for each call: how often was it run?"""
-
-    def mark(what):
-        with open(f"{folder}/{kind}-{what}", "a") as file:
-            file.write(f"{os.getpid()}\n")
-
-    return mark
-
-
-def runs_of(folder, kind):
-    return {
-        path.name.removeprefix(f"{kind}-"): len(path.read_text().splitlines())
-        for path in folder.glob(f"{kind}-*")
-    }
+    peers = server._session.peers
+    statuses = [peers.request(node.address, GetNode(), NodeStatus) for node in cluster.nodes]
+    return all(len(status.successors) == len(cluster.nodes) - 1 for status in statuses)
 
 
 ITEMS = list(range(320))
 TOTALS = {key: sum(range(key, 320, 8)) for key in range(8)}
+ITEM_S = 0.01
 
 
-def slow_job(server, folder):
-    mark = marked(folder, "map")
+@pytest.fixture
+def gate(tmp_path):
+    """The last item of a slow job is mapped only when there is this file."""
+    return tmp_path / "gate"
+
+
+def work_on(item, gate):
+    with open(gate.with_name(f"calls-{item}"), "a") as file:
+        file.write(f"{os.getppid()}\n")
+    take_time(ITEM_S)
+    if item == ITEMS[-1]:
+        eventually(gate.exists)
+
+
+def slow_job(server, gate, records=60, options=None):
+    """Return a job that has mapped this many records, and that has not ended."""
 
     def slow(number, item):
-        if number % 16 == 0:
-            mark(number)
-        threading.Event().wait(0.01)
+        work_on(item, gate)
         return [(item % 8, item)]
 
-    def slow_sum(key, values):
-        threading.Event().wait(0.05)
-        return sum(values)
-
-    return server.startup(ITEMS, slow, slow_sum, name="slow")
+    job = server.startup(ITEMS, slow, sum_of, name="slow", options=options)
+    eventually(lambda: job.progress.records >= records)
+    return job
 
 
-def test_the_death_of_the_master_costs_a_job_nothing_but_time(cluster, tmp_path):
+@pytest.mark.real_time("a new master waits a limited time for the reports of the other nodes")
+def test_the_death_of_the_master_costs_a_job_nothing_but_time(cluster, gate):
     with client_of(cluster) as server:
-        job = slow_job(server, tmp_path)
-        eventually(lambda: job.progress.records >= 60)
+        job = slow_job(server, gate, records=240, options=Options(backups=False))
         victim = master_of(cluster, job)
+        process = psutil.Process(victim.process.pid)
+        dead = {str(each.pid) for each in (process, *process.children(recursive=True))}
         kill(victim)
+        gate.touch()
         with client_of(cluster, job.id, but=[victim]) as (_, attached):
             assert attached.name == "slow"
             assert attached.result(WAIT_S) == TOTALS
             measured = attached.explain()  # before and after the death: the ledger has it
             assert measured.map_tasks.count >= measured.splits.count > 1
-            assert measured.map_tasks.total >= len(ITEMS) * 0.01
+            assert measured.map_tasks.total >= len(ITEMS) * ITEM_S
             assert attached.report.masters == 2
-    repeated = [number for number, runs in runs_of(tmp_path, "map").items() if runs > 1]
-    assert len(repeated) <= 20 / 4 + 2, "only what was done, or under way, on the dead node"
+    calls = [gate.with_name(f"calls-{item}").read_text().split() for item in ITEMS]
+    survived = [parents for parents in calls if parents[0] not in dead]
+    repeated = [parents for parents in survived if len(parents) > 1]
+    assert len(repeated) < len(survived) / 2, "what other nodes had finished is kept"
 
 
-@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP], ids=["restarts", "is frozen"])
-def test_new_jobs_find_the_ring_while_the_first_listed_node(cluster, monkeypatch, end):
+def test_new_jobs_find_the_ring_while_the_first_listed_node_is_frozen_or_dead(cluster, monkeypatch):
     addresses = ",".join(str(node.address) for node in cluster.nodes)
     monkeypatch.setenv("MAP_REDUCE_ADDRESS", addresses)
     with client_of(cluster) as server:
-        await_full_groups(cluster, server)
-    first = cluster.nodes[0].process
-    first.send_signal(end)
+        eventually(lambda: have_full_groups(cluster, server))
+    first = cluster.nodes[0]
     try:
-        with ServerInterface(quiet=True) as server:
-            job = server.startup(
-                range(3), lambda key, item: [(item % 2, item)], lambda key, items: items
-            )
-            assert job.result(WAIT_S) == {0: [0, 2], 1: [1]}
+        for end in (signal.SIGSTOP, signal.SIGKILL):
+            first.process.send_signal(end)
+            with ServerInterface(quiet=True) as server:
+                job = server.startup(range(3), lambda key, item: [(item % 2, item)], collect)
+                assert job.result(WAIT_S) == {0: [0, 2], 1: [1]}, end
     finally:
-        first.send_signal(signal.SIGCONT)
+        first.process.kill()
 
 
-def test_a_job_that_sorts_does_so_when_its_master_dies(cluster, tmp_path):
-    mark = marked(tmp_path, "map")
-
+def test_a_job_that_sorts_does_so_when_its_master_dies(cluster, gate):
     def spread(number, item):
-        if number % 16 == 0:
-            mark(number)
-        threading.Event().wait(0.01)
+        work_on(item, gate)
         return [(f"{item * 7919 % 100_003:06}", item), (f"{item % 16:06}", item)]
 
     with client_of(cluster) as server:
@@ -146,6 +133,7 @@ def test_a_job_that_sorts_does_so_when_its_master_dies(cluster, tmp_path):
         eventually(lambda: job.progress.records >= 60)
         victim = master_of(cluster, job)
         kill(victim)
+        gate.touch()
         with client_of(cluster, job.id, but=[victim]) as (_, attached):
             got = attached.result(WAIT_S)
     groups = {}
@@ -159,17 +147,17 @@ def collect(key, values):
     return list(values)
 
 
-def test_the_client_may_die_as_soon_as_the_job_is_submitted(cluster):
+def test_the_client_may_die_as_soon_as_the_job_is_submitted(local_cluster):
     script = f"""
 import os
 from map_reduce import ServerInterface
-server = ServerInterface({str(cluster.nodes[0].address)!r}, quiet=True)
+server = ServerInterface({str(local_cluster.nodes[0].address)!r}, quiet=True)
 job = server.startup(range(100), lambda number, item: [(item % 4, 1)], lambda key, ones: sum(ones))
 print(job.id, flush=True)
 os._exit(1)
 """
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    with client_of(cluster, ran.stdout.strip()) as (server, job):
+    with client_of(local_cluster, ran.stdout.strip()) as (server, job):
         assert job.result(WAIT_S) == dict.fromkeys(range(4), 25)
         eventually(lambda: is_unknown(server, job.id))
 
@@ -197,48 +185,56 @@ def max_of(key, values):
     return max(values)
 
 
-def test_a_master_that_comes_back_finds_that_another_has_taken_over(cluster, tmp_path):
+def test_a_master_that_comes_back_finds_that_another_has_taken_over(cluster, gate):
     with client_of(cluster) as server:
-        job = slow_job(server, tmp_path)
-        eventually(lambda: job.progress.records >= 60)
+        job = slow_job(server, gate)
         victim = master_of(cluster, job)
         victim.process.send_signal(signal.SIGSTOP)
         with client_of(cluster, job.id, but=[victim]) as (_, attached):
             try:
                 eventually(lambda: attached.master not in (None, str(victim.address)))
                 victim.process.send_signal(signal.SIGCONT)
+                gate.touch()
                 assert attached.result(WAIT_S) == TOTALS
             finally:
                 victim.process.send_signal(signal.SIGCONT)
 
 
-def test_two_of_five_nodes_at_once(tmp_path):
+def test_two_of_five_nodes_at_once(gate):
     with LocalCluster(5, slots=1) as five, client_of(five) as server:
-        await_full_groups(five, server)
-        job = slow_job(server, tmp_path)
-        eventually(lambda: job.progress.records >= 60)
+        eventually(lambda: have_full_groups(five, server))
+        job = slow_job(server, gate)
         first = master_of(five, job)
         second = next(node for node in five.nodes if node is not first)
         kill(first)
         kill(second)
+        gate.touch()
         with client_of(five, job.id, but=[first, second]) as (_, attached):
             assert attached.result(WAIT_S) == TOTALS
 
 
-def test_a_job_waits_for_the_majority_of_its_record_says_so_and_goes_on(tmp_path):
+def test_a_job_waits_for_the_majority_of_its_record_says_so_and_goes_on(gate, monkeypatch):
+    """Its master says so, and so does another node if the master is among the missing."""
+    monkeypatch.setenv("MR_DEAD_AFTER", "600")  # or the last node is soon cut off, and says that
     with LocalCluster(3, slots=1) as three, client_of(three) as server:
-        job = slow_job(server, tmp_path)
-        eventually(lambda: job.progress.records >= 30)
-        victims = [node for node in three.nodes if node is not three.nodes[0]]
-        for node in victims:
-            node.process.send_signal(signal.SIGSTOP)
-        try:
-            missing = {str(node.address) for node in victims}
-            eventually(lambda: set(waiting_for(job)) == missing)
-            assert job.state not in ("done", "failed")
-        finally:
+        job = slow_job(server, gate)
+
+        def freeze_all_but(survivor):
+            victims = [node for node in three.nodes if node is not survivor]
             for node in victims:
-                node.process.send_signal(signal.SIGCONT)
+                node.process.send_signal(signal.SIGSTOP)
+            try:
+                eventually(lambda: set(waiting_for(job)) == {str(v.address) for v in victims})
+                assert job.state not in ("done", "failed")
+            finally:
+                for node in victims:
+                    node.process.send_signal(signal.SIGCONT)
+            eventually(lambda: job.waiting_for == ())
+
+        freeze_all_but(master_of(three, job))
+        master = master_of(three, job)
+        freeze_all_but(next(node for node in three.nodes if node is not master))
+        gate.touch()
         assert job.result(WAIT_S) == TOTALS
         assert job.waiting_for == ()
 
@@ -250,10 +246,9 @@ def waiting_for(job):
         return ()
 
 
-def test_a_job_can_be_cancelled_while_it_has_no_master(cluster, tmp_path):
+def test_a_job_can_be_cancelled_while_it_has_no_master(cluster, gate):
     with client_of(cluster) as server:
-        job = slow_job(server, tmp_path)
-        eventually(lambda: job.progress.records >= 20)
+        job = slow_job(server, gate)
         victim = master_of(cluster, job)
         kill(victim)
         with client_of(cluster, job.id, but=[victim]) as (_, attached):
@@ -267,7 +262,7 @@ def test_masters_die_between_two_steps_and_in_the_second(tmp_path):
     """The results of the first, and a dataset, are read although the nodes that had made them and
     seen to them are gone."""
     with LocalCluster(5, slots=1) as five, client_of(five) as server:
-        await_full_groups(five, server)
+        eventually(lambda: have_full_groups(five, server))
         dataset = server.dataset({key: key * 1000 for key in range(8)})
         first = server.startup(
             ITEMS, lambda n, item: [(item % 8, item)], lambda key, values: values
@@ -285,7 +280,7 @@ def test_masters_die_between_two_steps_and_in_the_second(tmp_path):
 
 
 def slowly_flat(key, value):
-    threading.Event().wait(0.2)
+    take_time(0.2)
     return [(key, number) for number in (value if isinstance(value, list) else [value])]
 
 

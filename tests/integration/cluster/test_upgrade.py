@@ -10,12 +10,13 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 from releases import FIRST, ROOT, THIRD, check_out
+from waiting import eventually, take_time
 
 from map_reduce._version import VERSION
 from map_reduce.cli.entry_point import main
@@ -43,7 +44,7 @@ print(job.id)
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of 0.1.0."""
-    return check_out(FIRST, tmp_path_factory.mktemp("released"))
+    return check_out(FIRST, tmp_path_factory.getbasetemp())
 
 
 def python(code: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -108,13 +109,14 @@ def test_a_local_cluster_of_0_3_0_is_named_with_commands_that_replace_it(
         f"older version, map-reduce 0.2.0 or 0.3.0, .* this is map-reduce {VERSION}.* "
         "run `map-reduce stop`, and then `map-reduce cluster`"
     )
-    with local_cluster(check_out(THIRD, tmp_path)) as process:
+    with local_cluster(check_out(THIRD, tmp_path.parent)) as process:
         for command, status in (("status", 1), ("doctor", 1), ("cluster --detach", 2)):
             assert main(command.split()) == status
             assert re.search(told, "".join(capsys.readouterr()))
         with pytest.warns(RuntimeWarning, match=told), ServerInterface(quiet=True) as server:
             assert server.is_embedded
         assert main(["stop"]) == 0
+        assert capsys.readouterr().out == "stopped 1 node\n"
         assert process.wait(60) == 0
     assert not cluster_file_path().exists()
 
@@ -125,7 +127,7 @@ def test_the_advice_for_old_nodes_fits_the_way_in_which_they_were_started(
     path = cluster_file_path()
     bystander = [sys.executable, "-c", "import sys; sys.stdin.read()"]
     with (
-        node(check_out(THIRD, tmp_path)) as address,
+        node(check_out(THIRD, tmp_path.parent)) as address,
         subprocess.Popen(bystander, stdin=subprocess.PIPE) as other,
     ):
         try:
@@ -174,7 +176,7 @@ def test_a_data_folder_of_0_1_0_is_taken_over(released: Path, tmp_path: Path) ->
 
 
 LATER = "9.9.9"
-NODES = 4
+NODES, OLD_NODES = 3, 2
 
 
 KINDS = {"ClientRequest", "NodeRequest", "Response"}
@@ -184,9 +186,7 @@ KINDS = {"ClientRequest", "NodeRequest", "Response"}
 def later(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of a later version: this one, with a field more in each message."""
     folder = tmp_path_factory.mktemp("later")
-    shutil.copytree(
-        ROOT / "map_reduce", folder / "map_reduce", ignore=shutil.ignore_patterns("__pycache__")
-    )
+    shutil.copytree(ROOT / "map_reduce", folder / "map_reduce")
     version = folder / "map_reduce/_version.py"
     version.write_text(f"{version.read_text()}\nVERSION = {LATER!r}\n")
     changed = 0
@@ -201,25 +201,36 @@ def later(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def versions(address: str) -> list[str]:
-    printed, _ = output(ROOT, "-m", "map_reduce", "status", "--json", "--address", address)
-    return sorted(each["version"] for each in json.loads(printed)["nodes"])
+def slow_until(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
+    """A map function that keeps all nodes busy, and whose job ends only after there is the file."""
 
+    def slow(number: int, item: int) -> list[tuple[int, int]]:
+        if not gate.exists():
+            take_time(0.05)
+        if number == 299:
+            eventually(gate.exists)
+        return [(item % 3, item)]
 
-def slow(number: int, item: int) -> list[tuple[int, int]]:
-    import threading
-
-    threading.Event().wait(0.05)
-    return [(item % 3, item)]
+    return slow
 
 
 def total(key: int, values: list[int]) -> int:
     return sum(values)
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 @pytest.mark.timeout(300)
-def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_path: Path) -> None:
+def test_nodes_are_upgraded_one_after_another_while_jobs_run(
+    later: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MR_SLOTS", "1")
+
+    def versions(address: str) -> list[str]:
+        """Those of the nodes, when the ring is whole."""
+        assert main(["ring", "--nodes", str(NODES), "--wait", "100", "--address", address]) == 0
+        capsys.readouterr()
+        main(["status", "--json", "--address", address])
+        return sorted(each["version"] for each in json.loads(capsys.readouterr().out)["nodes"])
+
     with ExitStack() as rest:
         nodes: list[tuple[ExitStack, str]] = []
 
@@ -230,23 +241,23 @@ def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_pa
             nodes.append((here, here.enter_context(node(code, *data, *joins))))
 
         for number in range(NODES):
-            start(later if number >= NODES // 2 else ROOT, number)
+            start(later if number >= OLD_NODES else ROOT, number)
         (_, old), *_, (_, new) = nodes
-        assert versions(new) == [VERSION, VERSION, LATER, LATER]
+        assert versions(new) == [VERSION, VERSION, LATER]
         jobs = []
         for code, address in ((ROOT, new), (later, old)):
             printed, status = output(code, "-c", SUBMIT, address)
             assert status == 0, printed
             jobs.append(printed.strip())
         with ServerInterface(new, quiet=True) as server:
-            for number in range(NODES // 2):
-                job = server.startup(range(300), slow, total)
+            for number in range(OLD_NODES):
+                gate = tmp_path / f"gate{number}"
+                job = server.startup(range(300), slow_until(gate), total)
                 before, _ = nodes.pop(0)
                 before.close()
                 start(later, number)
-                ring = ("ring", "--nodes", str(NODES), "--wait", "100", "--address", new)
-                printed, status = output(ROOT, "-m", "map_reduce", *ring)
-                assert status == 0, printed
+                assert versions(new).count(VERSION) == OLD_NODES - number - 1
+                gate.touch()
                 assert job.result(100) == {key: sum(range(key, 300, 3)) for key in range(3)}
             for ended in jobs:
                 assert server.attach(ended).result(100) == {"a": 1, "b": 2}

@@ -41,7 +41,6 @@ def test_a_script_without_a_cluster_is_healthy():
     assert health.seen_at_s >= before_s
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     assert main(["ring", "--wait", "60", "--address", address]) == 0
@@ -49,7 +48,7 @@ def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsy
     def busy_and_full(transport, peer, request, timeout_s):
         if str(peer) == address and isinstance(request.body, GetNode | GetPlace) and timeout_s < 2:
             raise Unreachable(f"{peer} needs 2 s")
-        reply = call(transport, peer, request, timeout_s)
+        reply = call(transport, peer, request, 30)
         if str(peer) == address and isinstance(request.body, GetNode):
             return replace(reply, problems=(HealthProblem("disk", "the disk is full"),))
         return reply
@@ -103,7 +102,6 @@ def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
         assert told_by_a_job(server).count("problem with") == 1
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     why = f"{address} is cut off"

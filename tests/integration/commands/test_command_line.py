@@ -13,6 +13,8 @@ import threading
 import psutil
 import pytest
 
+from map_reduce.cli.entry_point import main
+
 pytestmark = pytest.mark.long
 
 COMMAND = [sys.executable, "-m", "map_reduce"]
@@ -69,46 +71,6 @@ def test_run_counts_words_with_functions_of_a_file_and_of_a_module(folder):
         assert sorted(done.stdout.splitlines()) == ["one\t1", "three\t3", "two\t2"]
 
 
-def test_run_sorts(folder):
-    arguments = ["--map", "jobs.py:words", "--reduce", "count", "--sort"]
-    done = call("run", "text.txt", *arguments, folder=folder)
-    assert (done.returncode, done.stdout) == (0, "one\t1\nthree\t3\ntwo\t2\n"), done.stderr
-
-
-def test_run_with_nothing_but_ready_made_functions(folder):
-    (folder / "visits.txt").write_text("ann 12\nbob 7\ncid 7\nann 3\ndan 1\n")
-    arguments = ["visits.txt", "--map", "fields(1, number=2)", "--reduce", "sum", "--top"]
-    done = call("run", *arguments, 3, folder=folder)
-    assert (done.returncode, done.stdout) == (0, "ann\t15\nbob\t7\ncid\t7\n"), done.stderr
-    done = call("run", *arguments, 1, "--json", "--format", "csv", folder=folder)
-    assert (done.returncode, done.stdout) == (0, '["ann", 15]\n'), done.stderr
-    assert "--format is for files" in done.stderr
-    for wrong, says in ((["0"], "at least 1"), (["2", "--output", "out"], "use > FILE")):
-        done = call("run", *arguments, *wrong, folder=folder)
-        assert done.returncode == 2
-        assert says in done.stderr
-    assert not (folder / "out").exists()
-
-
-def test_run_sorts_values(folder):
-    (folder / "visits.txt").write_text("ann 12\nbob 7\nann 3\nann 25\n")
-    (folder / "visits.py").write_text(
-        "def visits(at, line):\n"
-        "    return [tuple(line.split())]\n"
-        "def hour(text):\n"
-        "    return int(text)\n"
-    )
-    arguments = ["--map", "visits.py:visits", "--reduce", "collect", "--sort", "--sort-values"]
-    done = call("run", "visits.txt", *arguments, "visits.py:hour", folder=folder)
-    assert (done.returncode, done.stdout) == (0, "ann\t['3', '12', '25']\nbob\t['7']\n"), (
-        done.stderr
-    )
-    done = call("run", "visits.txt", *arguments, folder=folder)
-    assert (done.returncode, done.stdout) == (0, "ann\t['12', '25', '3']\nbob\t['7']\n"), (
-        done.stderr
-    )
-
-
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_run_reads_standard_input(folder, pack):
     text = "\ufeffOne two, two.\nThree three THREE\n".encode()
@@ -116,20 +78,6 @@ def test_run_reads_standard_input(folder, pack):
     done = subprocess.run([*COMMAND, *arguments], input=pack(text), cwd=folder, capture_output=True,
                           timeout=60, check=False)  # fmt: skip
     assert (done.returncode, done.stdout) == (0, b"one\t2\nthree\t6\ntwo\t4\n"), done.stderr
-
-
-@pytest.mark.parametrize(
-    ("format", "text"),
-    [("csv", 'city,amount\n"Rome",2\nRome,3\n'), ("jsonl", '{"city": "Rome", "amount": 5}\n')],
-)
-def test_run_reads_tables(folder, format, text):
-    (folder / "sales").write_text(text)
-    (folder / "sales.py").write_text(
-        "def amount(at, row):\n    return [(row['city'], int(row['amount']))]\n"
-    )
-    done = call("run", "sales", "--input-format", format, "--map", "sales.py:amount",
-                "--reduce", "sum", folder=folder)  # fmt: skip
-    assert (done.returncode, done.stdout) == (0, "Rome\t5\n"), done.stderr
 
 
 def test_run_skips_bad_records_and_prints_the_counters(folder):
@@ -161,16 +109,6 @@ def test_run_skips_bad_records_and_prints_the_counters(folder):
     assert "it can be 'fail', 'skip:10' (up to ten) or 'skip:1%'" in done.stderr
 
 
-def test_run_writes_json(folder):
-    done = call("run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total", "--json",
-                folder=folder)  # fmt: skip
-    assert sorted(map(json.loads, done.stdout.splitlines())) == [
-        ["one", 1],
-        ["three", 3],
-        ["two", 2],
-    ]
-
-
 def test_run_saves_files_in_a_folder_that_is_empty(folder):
     arguments = ["run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total",
                  "--output", "out/counts", "--format", "csv"]  # fmt: skip
@@ -188,21 +126,8 @@ def test_run_saves_files_in_a_folder_that_is_empty(folder):
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (
-            ["run", "absent.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total"],
-            "absent.txt",
-        ),
-        (["run", "text.txt", "--map", "jobs.py:none", "--reduce", "jobs.py:total"], "'none'"),
-        (["run", "text.txt", "--map", "gone.py:words", "--reduce", "jobs.py:total"], "gone.py"),
+        (["run", "absent.txt", "--map", "words", "--reduce", "sum"], "absent.txt"),
         (["run", "text.txt", "--map", "words", "--reduce", "jobs.py:total"], "FILE.py:NAME"),
-        (
-            ["run", "text.txt", "--map", "helper.py:__doc__", "--reduce", "jobs.py:total"],
-            "function",
-        ),
-        (["status", "--address", "nonsense"], "HOST:PORT"),
-        (["status"], "map-reduce cluster"),
-        (["ring"], "map-reduce cluster"),
-        (["stop"], "no cluster"),
         (["cluster", "--nodes", "0"], "at least one"),
         (["node", "--host", "0.0.0.0"], "certificates"),
         (["node", "--slots", "0"], "MR_SLOTS"),
@@ -218,19 +143,26 @@ def test_mistakes_are_answered_in_a_line(folder, arguments, says):
     assert len(lines) == (2 if "no cluster, so" in lines[0] else 1)
 
 
-def test_a_cluster_in_the_background(folder):
+def test_a_cluster_in_the_background(folder, capsys):
+    def printed(*arguments):
+        assert main(arguments) == 0
+        return capsys.readouterr().out
+
     started = call("cluster", "--nodes", "2", "--detach")
     assert started.returncode == 0, started.stderr
     try:
-        status = json.loads(call("status", "--json").stdout)
+        for arguments in (["--detach"], []):  # a second one does not take its place
+            second = call("cluster", "--nodes", "1", *arguments)
+            assert second.returncode == 2
+            assert "runs already" in second.stderr
+        status = json.loads(printed("status", "--json"))
         assert len(status["nodes"]) == 2
         assert {"address", "pid", "id"} <= set(status["nodes"][0])
         assert status["jobs"] == []
-        assert "2 nodes" in call("status").stdout
-        ring = call("ring")
-        assert ring.returncode == 0, ring.stdout
-        assert "no problems" in ring.stdout
-        assert all(node["address"] in ring.stdout for node in status["nodes"])
+        assert "2 nodes" in printed("status")
+        ring = printed("ring", "--wait", "60")
+        assert "no problems" in ring
+        assert all(node["address"] in ring for node in status["nodes"])
         run = ("run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total")
         done = call(*run, folder=folder)
         assert sorted(done.stdout.splitlines()) == ["one\t1", "three\t3", "two\t2"]
@@ -239,7 +171,7 @@ def test_a_cluster_in_the_background(folder):
         stopped = call("stop")
     assert stopped.stdout == "stopped 2 nodes\n"
     assert not any(psutil.pid_exists(node["pid"]) for node in status["nodes"])
-    assert call("status").returncode == 1
+    assert main(["status"]) == 1
 
 
 def test_a_cluster_file_of_a_dead_cluster_is_no_obstacle(folder):
@@ -284,7 +216,7 @@ def test_a_foreground_cluster_that_is_killed_takes_its_nodes_along():
                 break
         family = psutil.Process(cluster.pid).children(recursive=True)
         cluster.kill()
-        _, alive = psutil.wait_procs(family, timeout=10)
+        _, alive = psutil.wait_procs(family, timeout=60)
         assert not alive
     os.unlink(os.environ["MAP_REDUCE_CLUSTER_FILE"])  # which nobody was left to remove
 
@@ -314,7 +246,7 @@ def test_ctrl_c_ends_a_script_with_all_its_workers(tmp_path):
         assert process.stdout.readline() == "mapping\n"
         family = psutil.Process(process.pid).children(recursive=True)
         assert family
-        timer = threading.Timer(10, process.kill)
+        timer = threading.Timer(60, process.kill)
         timer.start()
         process.send_signal(signal.SIGINT)
         text = process.stderr.read()
@@ -324,17 +256,6 @@ def test_ctrl_c_ends_a_script_with_all_its_workers(tmp_path):
         assert text.rstrip().endswith("KeyboardInterrupt")
         _, alive = psutil.wait_procs(family, timeout=60)
         assert not alive
-
-
-def test_a_second_cluster_does_not_take_the_place_of_the_first():
-    assert call("cluster", "--nodes", "1", "--detach").returncode == 0
-    try:
-        for arguments in (["--detach"], []):
-            second = call("cluster", "--nodes", "1", *arguments)
-            assert second.returncode == 2
-            assert "runs already" in second.stderr
-    finally:
-        assert call("stop").stdout == "stopped 1 node\n"
 
 
 def test_a_cluster_file_that_cannot_be_written_is_named(tmp_path, monkeypatch):

@@ -48,8 +48,7 @@ def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None
     job.release()
 
     job = server.startup([1, 0], inverse, lambda key, values: sum(values))
-    while job.is_running:
-        job.progress  # noqa: B018  # asks how it is
+    eventually(lambda: job.progress.phase == "failed")
     failed = told(shown, f"job/{job.id}")
     assert failed["command"] == f"run {job.id[:4]}"
     assert failed["failure"]["what"] == "ZeroDivisionError: division by zero"

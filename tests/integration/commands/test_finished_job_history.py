@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from memory_ring import MemoryRing
+from waiting import eventually
 
 from map_reduce import Options, ServerInterface, counter
 from map_reduce.cli.entry_point import main
@@ -56,9 +55,7 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
         failed = server.startup(["\x07"], words, total)
         with pytest.raises(MapError):
             failed.result(WAIT_S)
-        until_s = time.monotonic() + WAIT_S
-        while server.jobs():  # nothing of them is left to fetch; nodes hear of that a little later
-            assert time.monotonic() < until_s
+        eventually(lambda: not server.jobs())  # nodes hear a little later that nothing is left
         assert [job.phase for job in server.history()] == ["failed", "done"]
         record = server.record(failed.id[:20])
         assert isinstance(record.error, ValueError)
@@ -114,41 +111,34 @@ def run(ring: MemoryRing) -> str:
     return job.id
 
 
-def await_all(ring: MemoryRing, job_id: str) -> None:
-    """Wait until each node remembers this job, and no other."""
-    pause, until_s = threading.Event(), time.monotonic() + WAIT_S
-    while True:
-        lists = [node.history.list_jobs(ListPastJobs(math.inf)).lines for node in ring.nodes]
-        known = [[line.job_id for line in lines] for lines in lists]
-        if all(ids == [job_id] for ids in known):
-            return
-        assert time.monotonic() < until_s, known
-        pause.wait(0.05)
+def all_remember_only(ring: MemoryRing, job_id: str) -> bool:
+    lists = [node.history.list_jobs(ListPastJobs(math.inf)).lines for node in ring.nodes]
+    return all([line.job_id for line in lines] == [job_id] for lines in lists)
 
 
 def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
     ring: MemoryRing, tmp_path: Path
 ) -> None:
     job_id = run(ring)
-    await_all(ring, job_id)
+    eventually(lambda: all_remember_only(ring, job_id))
     ring.add()
-    await_all(ring, job_id)
+    eventually(lambda: all_remember_only(ring, job_id))
     ring.close()
     again = MemoryRing(3, tmp_path)
     try:
-        await_all(again, job_id)
+        eventually(lambda: all_remember_only(again, job_id))
         record = find_cluster_record(again.access, job_id[:10])
         assert (record.state, record.counters) == ("done", {"lines": 2})
     finally:
         again.close()
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_job_is_remembered_if_its_master_dies_before_announcing_the_end(
     ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(JobMaster, "_add_to_history", lambda self: b"")
-    await_all(ring, run(ring))
+    job_id = run(ring)
+    eventually(lambda: all_remember_only(ring, job_id))
 
 
 def test_nodes_of_versions_that_remember_nothing_are_no_obstacle(

@@ -9,13 +9,13 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from waiting import eventually
 
 from map_reduce.cli import doctor
 from map_reduce.cli.entry_point import main
@@ -67,10 +67,7 @@ def server(address: str) -> Iterator[ServerInterface]:
 
 def forgotten(server: ServerInterface, job_id: str = "") -> None:
     """Wait until all nodes have heard that jobs are released."""
-    pause, until_s = threading.Event(), time.monotonic() + WAIT_S
-    while any(job.id.startswith(job_id) for job in server.jobs()):
-        assert time.monotonic() < until_s
-        pause.wait(0.02)
+    eventually(lambda: not any(job.id.startswith(job_id) for job in server.jobs()))
 
 
 @pytest.fixture
@@ -197,24 +194,21 @@ def test_every_state_of_a_job_is_valid_json(
     done, failed = server.startup(["a"], words, total), server.startup(["a"], fail, total)
     own_jobs += [done.id, failed.id]
     done.wait(WAIT_S)
-    while failed.state != "failed":
-        threading.Event().wait(0.05)
+    eventually(lambda: failed.state == "failed")
     assert phases() == {cancelled.id: "cancelled", done.id: "done", failed.id: "failed"}
 
 
 def test_a_ring_is_valid_json(
     local_cluster: LocalCluster, address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pause, until_s = threading.Event(), time.monotonic() + WAIT_S
-    while True:  # until nodes that have just joined know all their successors
+    def is_whole() -> bool:
         status = main(["ring", "--json", "--address", address])
         told = json.loads(capsys.readouterr().out)
         assert len(told["members"]) == len(local_cluster.nodes)
         assert status == (0 if told["whole"] else 1)
-        if told["whole"]:
-            break
-        assert time.monotonic() < until_s, told["flaws"]
-        pause.wait(0.05)
+        return told["whole"]
+
+    eventually(is_whole)
 
 
 def test_a_ring_with_missing_nodes_has_its_own_exit_status(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from memory_ring import MemoryRing
+from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import Unreachable
@@ -28,7 +29,6 @@ def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
         connection.close()
 
 
-@pytest.mark.real_time("nodes notice a death by real timeouts")
 def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with open(log, "wb") as file:
@@ -44,9 +44,9 @@ def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path)
         match = re.search(r"http://127.0.0.1:(\d+)/metrics", log.read_text())
         assert match is not None, "it says where they are"
         port = int(match[1])
-        assert ask(port, "/health") == (200, '{"healthy": true, "problems": []}\n')
-        text = ask(port, "/metrics")[1]
-        assert 'map_reduce_jobs_ended_total{state="done"} 1.0' in text
+        eventually(lambda: ask(port, "/health") == (200, '{"healthy": true, "problems": []}\n'))
+        ended = 'map_reduce_jobs_ended_total{state="done"} 1.0'
+        text = eventually(lambda: ended in (metrics := ask(port, "/metrics")[1]) and metrics)
         assert re.search(r"^map_reduce_read_bytes_total [1-9]", text, re.MULTILINE)
         node.process.send_signal(signal.SIGSTOP)
         try:
@@ -54,7 +54,7 @@ def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path)
                 ask(port, "/health", 0.5)
         finally:
             node.process.send_signal(signal.SIGCONT)
-        assert ask(port, "/alive")[0] == 200
+        eventually(lambda: ask(port, "/alive")[0] == 200)
     finally:
         terminate_all([launch.process])
 
