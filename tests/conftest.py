@@ -152,6 +152,7 @@ def _threads() -> frozenset[threading.Thread]:
         thread
         for thread in threading.enumerate()
         if not thread.daemon or thread.name.startswith(LIBRARY_THREADS)
+        if thread.name != "map-reduce-cache-sync"  # a timer, which ends after a second
     )
 
 
@@ -276,6 +277,8 @@ _FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(real_time, real_time.NAME)
+    if config.pluginmanager.hasplugin("xdist"):
+        config.pluginmanager.import_plugin("by_file")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -301,11 +304,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.stash[_FILES_THAT_SHARE] = {
         item.path for item in items if _shared_for(item) == "session"
     }
-    if config.pluginmanager.hasplugin("xdist"):
-        for item in items:
-            # Shared out by file, and what shares something with the session still comes last.
-            last = "-last" if _shared_for(item) == "session" else ""
-            item.add_marker(pytest.mark.xdist_group(f"{item.path.stem}{last}"))
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:

@@ -25,7 +25,6 @@ def leaves_something():
     fail_once("teardown")
 
 @pytest.mark.real_time("a lease runs out")
-@pytest.mark.xdist_group("group")
 @pytest.mark.parametrize("host", ["me@here"])
 def test_marked(host): fail_once("marked")
 
@@ -55,7 +54,7 @@ def run(folder, *arguments, tests=TESTS):
 
 @pytest.mark.parametrize("processes", ["0", "1"])
 def test_a_marked_test_is_repeated_and_named(tmp_path, processes):
-    status, output = run(tmp_path, "-k", "marked", "-n", processes, "--dist", "loadgroup")
+    status, output = run(tmp_path, "-k", "marked", "-n", processes)
     assert status == 0, output
     *_, named, counts = output.splitlines()
     assert named == "REPEATED test_it.py::test_marked[me@here] - a lease runs out"

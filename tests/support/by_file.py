@@ -1,0 +1,29 @@
+"""Shares the tests among processes by file, in the order of their collection.
+
+So the fixtures of a module are made once. The tests of a file that were moved to the end of the
+collection stay there, as a group of their own.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from itertools import groupby
+
+import pytest
+from xdist.scheduler import LoadScopeScheduling
+
+
+class ByFile(LoadScopeScheduling):
+    @cached_property
+    def _first_of_group(self) -> dict[str, str]:
+        runs = groupby(self.collection, lambda test: test.partition("::")[0])
+        groups = ([*tests] for _, tests in runs)
+        return {test: group[0] for group in groups for test in group}
+
+    def _split_scope(self, nodeid: str) -> str:
+        return self._first_of_group[nodeid]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> ByFile:
+    config.option.loadscopereorder = False
+    return ByFile(config, log)
