@@ -80,6 +80,13 @@ def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, s
             assert len(list(results)) == 36
 
 
+def test_bad_records_are_added_up_over_more_than_two_windows(server, small_windows):
+    options = Options(on_bad_record="skip:2")
+    results = server.map(lambda n: 1 / (n not in (1, 21, 71)), range(80), options=options, retry=1)
+    with pytest.raises(BadRecordsError, match="2 items before item 64"):
+        list(results)
+
+
 def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
     pauses = []
 

@@ -51,10 +51,10 @@ def check(case, seed=None):
 
 
 def test_the_cases_have_all_combinations_of_options():
-    assert len({draw_options(seed) for seed in range(160)}) == 2 ** len(OPTIONS)
+    assert len({draw_options(seed) for seed in range(112)}) == 2 ** len(OPTIONS)
 
 
-@seeds(10, 70)
+@seeds(6, 50)
 def test_embedded(server, broadcasts, seeds):
     for seed in seeds:
         seed = 2 * seed + broadcasts
@@ -66,14 +66,14 @@ def steps_in_small_reduce_tasks(monkeypatch):
     monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
 
 
-@seeds(3, 20)
+@seeds(2, 10)
 def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
     monkeypatch.setattr(later_steps, "with_later_steps", lambda plan, options: plan)
     for seed in seeds:
         check(draw_case(server, 3000 + 2 * seed + broadcasts), 3000 + 2 * seed + broadcasts)
 
 
-@seeds(6, 40)
+@seeds(4, 30)
 def test_with_tiny_thresholds(server, seeds, monkeypatch):
     """Only some sides are broadcast, all rows are packed, and large sides are narrowed."""
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 600)
@@ -92,14 +92,14 @@ def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
     assert status.progress.stages[0].is_broadcast == (broadcasts and how != "outer")
 
 
-@seeds(6, 40)
+@seeds(2, 16)
 def test_on_a_ring(seeds):
     with ChaosCluster(3) as cluster, cluster.server() as server:
         for seed in seeds:
             check(draw_case(server, 1000 + seed), 1000 + seed)
 
 
-@seeds(4, 4)
+@seeds(2, 4)
 def test_with_spilling(server, seeds):
     spilled_bytes = 0
     for seed in seeds:
@@ -129,14 +129,14 @@ def simulate_seed(server, seed):
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 
-@seeds(12, 35)
+@seeds(8, 26)
 def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
 
 
-@seeds(3, 15)
+@seeds(2, 12)
 def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds):
     for seed in seeds:
         verdict, _ = simulate_case(

@@ -10,11 +10,11 @@ import shutil
 import socket
 import subprocess
 import sys
-import threading
 from collections import Counter
 from pathlib import Path
 
 import pytest
+from waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = sorted(
@@ -398,9 +398,7 @@ def test_an_engine_that_restarts_has_the_nodes_started_again(prepared: Path) -> 
             running.write_text("")
             answers.touch()
             assert "Starting the nodes again" in script.stderr.readline()
-            pause = threading.Event()
-            while running.read_text() != nodes:
-                assert not pause.wait(0.01)
+            eventually(lambda: running.read_text() == nodes)
             answers.unlink()
             assert "The Docker engine does not answer" in script.stderr.readline()
             client.with_name("all").write_text("")

@@ -366,14 +366,21 @@ def undescribed(body: list[ast.stmt], methods: bool):
 
 
 def test_tests_wait_for_events_and_never_sleep():
+    """They use ``tests/support/waiting.py``. A wait for an event that nobody sets is a sleep too."""
     assert not [
         f"{path.name}:{node.lineno}"
         for path in sorted((ROOT / "tests").rglob("*.py"))
-        if "sleep" in path.read_text(encoding="utf-8")
+        if path.name != "waiting.py"
+        if re.search(r"sleep|Event\(\)", path.read_text(encoding="utf-8"))
         for node in nodes_of(path)
-        if (isinstance(node, ast.Attribute) and is_time_sleep(node))
+        if (isinstance(node, ast.Attribute) and (is_time_sleep(node) or is_idle_wait(node)))
         or (isinstance(node, ast.ImportFrom) and node.module == "time" and sleeps_among(node))
     ]
+
+
+def is_idle_wait(node: ast.Attribute) -> bool:
+    pattern = r"((threading\.)?Event\(\)|(self\.)?_?(pause|never|tick|idle))\.wait"
+    return node.attr == "wait" and bool(re.fullmatch(pattern, ast.unparse(node)))
 
 
 def is_time_sleep(node: ast.Attribute) -> bool:

@@ -74,9 +74,7 @@ def test_idle_threads_are_used_before_new_ones_are_started():
         done = threading.Event()
         threads.run(done.set)
         assert done.wait(10)
-        eventually(
-            lambda: threads._outstanding == 0
-        )  # it is idle a moment after the call
+        eventually(lambda: threads._outstanding == 0)  # it is idle a moment after the call
     assert len([t for t in threading.enumerate() if t.name.startswith("pool-y")]) == 1
     threads.close()
 
