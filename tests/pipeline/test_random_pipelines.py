@@ -99,7 +99,7 @@ def test_on_a_ring(seeds):
             check(draw_case(server, 1000 + seed), 1000 + seed)
 
 
-@seeds(2, 4)
+@seeds(1, 5)
 def test_with_spilling(server, seeds):
     spilled_bytes = 0
     for seed in seeds:

@@ -296,7 +296,7 @@ def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
         server.read([0]).map(lambda n: 1 / n).save(path, single_file=True, mode="overwrite")
     assert path.read_text() == "second\n"
     path.write_text("mine")
-    with pytest.raises(OutputError, match="lacks the mark of save: .* changed or copied"):
+    with pytest.raises(OutputError, match=r"lacks the mark of save: .* changed or copied"):
         server.read(["third"]).save(path, single_file=True, mode="overwrite")
 
 

@@ -366,7 +366,7 @@ def undescribed(body: list[ast.stmt], methods: bool):
 
 
 def test_tests_wait_for_events_and_never_sleep():
-    """They use ``tests/support/waiting.py``. A wait for an event that nobody sets is a sleep too."""
+    """They use ``support/waiting.py``. A wait for an event that is never set is a sleep too."""
     assert not [
         f"{path.name}:{node.lineno}"
         for path in sorted((ROOT / "tests").rglob("*.py"))

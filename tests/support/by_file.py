@@ -1,11 +1,13 @@
 """Shares the tests among processes by file, in the order of their collection.
 
 So the fixtures of a module are made once. The tests of a file that were moved to the end of the
-collection stay there, as a group of their own.
+collection stay there, as a group of their own. With ``--durations``, the summary also has the files
+that have taken longest.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import cached_property
 from itertools import groupby
 
@@ -27,3 +29,15 @@ class ByFile(LoadScopeScheduling):
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> ByFile:
     config.option.loadscopereorder = False
     return ByFile(config, log)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if count := terminalreporter.config.option.durations:
+        seconds: Counter[str] = Counter()
+        for reports in terminalreporter.stats.values():
+            for report in reports:
+                if isinstance(report, pytest.TestReport):
+                    seconds[report.fspath] += report.duration
+        terminalreporter.write_sep("=", f"slowest {count} files")
+        for file, took_s in seconds.most_common(count):
+            terminalreporter.write_line(f"{took_s:.1f}s {file}")

@@ -83,6 +83,10 @@ class WebServer:
 
             do_HEAD = do_GET
 
+            def handle(self) -> None:
+                with contextlib.suppress(ConnectionError):  # workers are ended at any time
+                    super().handle()
+
             def log_message(self, format: str, *args: Any) -> None:
                 """Nothing."""
 

@@ -48,7 +48,6 @@ def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Address]]
             made: list[socket.socket] = []
 
             def one(sock: socket.socket) -> None:
-                made.append(sock)
                 with sock, contextlib.suppress(OSError):
                     sock.settimeout(PATIENCE_S)
                     behave(sock)
@@ -56,14 +55,18 @@ def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Address]]
             def accept() -> None:
                 with contextlib.suppress(OSError):
                     while True:
-                        threads.submit(one, listener.accept()[0])
+                        made.append(listener.accept()[0])
+                        threads.submit(one, made[-1])
 
             def stop() -> None:
-                for sock in (listener, *made):
+                with contextlib.suppress(OSError):
+                    listener.shutdown(socket.SHUT_RDWR)
+                accepting.result()
+                for sock in made:
                     with contextlib.suppress(OSError):
                         sock.shutdown(socket.SHUT_RDWR)
 
-            threads.submit(accept)
+            accepting = threads.submit(accept)
             stack.callback(stop)
             return Address(*listener.getsockname())
 
