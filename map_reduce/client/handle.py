@@ -60,8 +60,8 @@ class JobHandle(JobControl, Generic[K, V]):
             JobCancelledError: the job was cancelled.
             JobError: the results are files, because of ``save_as``; use :meth:`save`.
             JobTimeoutError: the job takes longer than ``timeout_s`` seconds. It goes on.
-            JobLostError: no node knows the job any more, or none has answered for 15 seconds. A
-                client that has lost its own network waits up to 30 minutes.
+            JobLostError: no node knows the job any more, or all have been gone for 15 seconds. A
+                client waits up to 10 minutes for slow nodes, and 30 for its own network.
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:

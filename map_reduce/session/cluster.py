@@ -207,14 +207,14 @@ class Session:
             ring_members=self.members,
         )
 
-    def with_retries(self, call: Callable[[], T]) -> T:
+    def with_retries(self, call: Callable[[], T], *, outlasts_overload: bool = True) -> T:
         """Call a function that needs answers from nodes. If nodes are silent they may be busy, so
         call it again, with longer deadlines each time. If they are gone, raise its exception at
         once.
 
         Raises:
             Unreachable: the nodes were silent for 30 seconds, or for 10 minutes if they accept
-                connections.
+                connections and ``outlasts_overload`` is true.
         """
         start_s = time.monotonic()
         while True:
@@ -225,7 +225,8 @@ class Session:
                 waited_s = time.monotonic() - start_s
                 if silences == self.peers.silences or not self.is_open:
                     raise
-                if not self.waits_for_slow_nodes(start_s) and waited_s >= CLUSTER_SILENT_S:
+                goes_on = outlasts_overload and self.waits_for_slow_nodes(start_s)
+                if not goes_on and waited_s >= CLUSTER_SILENT_S:
                     raise Unreachable(
                         f"the cluster has not answered for {waited_s:.0f} s: {error}. Its nodes "
                         "are frozen, cut off or overloaded; `map-reduce ring` shows which of them "
@@ -249,10 +250,12 @@ class Session:
         with self._lock:
             was_told, self._has_told_of_slow_nodes = self._has_told_of_slow_nodes, True
         if not was_told:
+            # The near end of a tunnel accepts connections for any host.
+            off = " Through ssh, a machine that is off looks the same." if self.is_tunnelled else ""
             warn(
                 "nodes of the cluster are slow: they accept connections, but do not answer in "
-                "time. Their machines may be overloaded, or their processes stopped. This script "
-                "goes on waiting"
+                f"time. Their machines may be overloaded, or their processes stopped.{off} This "
+                "script goes on waiting; `map-reduce ring` shows which nodes answer"
             )
 
     def locate(self, target: Identifier) -> tuple[Member, ...]:

@@ -107,8 +107,8 @@ class LocalCluster:
                     return session.cluster_id
                 if time.monotonic() > deadline_s:
                     raise NoNodeError(
-                        f"of {len(self.nodes)} nodes, {len(ring)} formed a ring within "
-                        f"{START_S_MAX:g} s"
+                        f"the ring was not ready within {START_S_MAX:g} s; of {len(self.nodes)} "
+                        f"nodes, {len(ring)} have joined it"
                     )
                 time.sleep(WHOLE_POLL_S)
         finally:

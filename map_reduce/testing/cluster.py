@@ -347,7 +347,8 @@ class ChaosCluster:
         Raises:
             ClusterError: it does not after ``timeout_s`` seconds; the message says what is wrong.
         """
-        return self.await_report(self._is_ready, "the ring is ideal", timeout_s)
+        what = "the ring is ideal, and all masters know all nodes"
+        return self.await_report(self._is_ready, what, timeout_s)
 
     def _is_ready(self, report: RingReport) -> bool:
         count = len(self.running)

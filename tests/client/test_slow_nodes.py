@@ -10,6 +10,7 @@ import pytest
 
 from map_reduce.client import acceptance, monitor
 from map_reduce.client.cluster import outage
+from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ClusterError, JobLostError, NotListening, Refused, Unreachable
@@ -116,6 +117,13 @@ def test_the_wait_for_slow_nodes_has_an_end(session, nodes, step):
     with pytest.raises(kind, match="no reply" if step is fetch else "overloaded"):
         step(session)
     assert SLOW_S_MAX <= nodes.now_s < SLOW_S_MAX + CLUSTER_SILENT_S
+
+
+def test_a_request_for_the_status_does_not_outlast_an_overload(session, nodes):
+    session.members = lambda: ask(session)
+    with pytest.raises(Unreachable, match="has not answered"):
+        fetch_node_statuses(session)
+    assert nodes.now_s < 2 * CLUSTER_SILENT_S
 
 
 def test_a_job_is_lost_soon_after_its_slow_nodes_have_ended(session, nodes):

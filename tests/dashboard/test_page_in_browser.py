@@ -27,10 +27,7 @@ from map_reduce.messages import MissingNode, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.xdist_group("browser"),
-]
+pytestmark = pytest.mark.slow
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync")

@@ -52,7 +52,12 @@ def fetch_node_statuses(
     peers = session.patient_peers if patient else session.peers
     nodes: dict[Member, NodeStatus] = {}
     silent: dict[Member, str] = {}
-    for member in session.with_retries(session.members) if patient else session.members():
+    members = (
+        session.with_retries(session.members, outlasts_overload=False)
+        if patient
+        else session.members()
+    )
+    for member in members:
         try:
             nodes[member] = peers.request(member.address, GetNode(), NodeStatus)
         except ClusterError as error:

@@ -130,6 +130,7 @@ def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
     assert len(noted(tmp_path / "log")) <= 2  # a waiting task can begin before the job has failed
 
 
+@pytest.mark.real_time("the records after the set-up have a short time limit")
 def test_a_set_up_has_its_own_time_limit(server):
     @per_worker
     def slow():
