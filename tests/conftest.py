@@ -50,13 +50,14 @@ settings.register_profile(
     "quick",
     max_examples=20,
     deadline=None,
-    derandomize=False,
+    derandomize=True,  # whether a change passes depends on the change
     print_blob=True,  # a failure prints the line that replays it
     suppress_health_check=[HealthCheck.too_slow],  # a busy machine is no fault of the test's
 )
-settings.register_profile("same", settings.get_profile("quick"), derandomize=True, max_examples=50)
-settings.register_profile("brief", settings.get_profile("same"), max_examples=20)
-settings.register_profile("thorough", settings.get_profile("quick"), max_examples=1000)
+settings.register_profile("same", settings.get_profile("quick"), max_examples=50)
+settings.register_profile(
+    "thorough", settings.get_profile("quick"), derandomize=False, max_examples=1000
+)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

@@ -129,6 +129,7 @@ def test_a_new_key_costs_no_call_and_causes_one_warning(run, calls, monkeypatch)
     assert ["a secret variable has changed" in text for text in said] == [True]
 
 
+@pytest.mark.long
 def test_answers_are_offered_before_a_call_and_taken_over_for_one_change(run, calls):
     first = run(Client(calls.path, timeout=10))
     with warnings.catch_warnings():

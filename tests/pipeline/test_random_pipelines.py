@@ -99,10 +99,10 @@ def test_on_a_ring(seeds):
             check(draw_case(server, 1000 + seed), 1000 + seed)
 
 
-@seeds(1, 5)
-def test_with_spilling(server, seeds):
+@pytest.mark.long
+def test_with_spilling(server):
     spilled_bytes = 0
-    for seed in seeds:
+    for seed in range(6):
         case = draw_case(server, 2000 + seed, (40, 3000), SIMULATED)
         plan = replace(draw_plan(3 * seed), acts=(), nodes=3, slots=1, splits=2, heavy=False)
         verdict, work = simulate_case(case, plan, full_memory)

@@ -5,7 +5,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
@@ -53,6 +53,8 @@ def test_the_only_array_of_objects(items, scalar, indent, read_bytes):
 )
 def test_objects_one_after_another(items, indent, between, kind, read_bytes):
     text = between.join(json.dumps(item, indent=indent) for item in [{"a": 1}, *items])
+    # Among lines that are whole objects, a first line "{" is a damaged one.
+    assume(kind is JsonArray or indent is None or "{}" not in text.split())
     assert read(text, kind, read_bytes) == [{"a": 1}, *items]
 
 

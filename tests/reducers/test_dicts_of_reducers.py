@@ -77,6 +77,7 @@ def test_a_bad_value_fails_in_reduce_and_not_in_the_combiner():
 
 
 @pytest.mark.parametrize("kind", [float, Decimal])
+@pytest.mark.long
 def test_values_on_disk_are_not_copied_to_memory(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(disk_list, "VALUES_MAX", 256)
     monkeypatch.setattr(disk_list, "PIECE_BYTES_MAX", 1 << 14)
