@@ -30,9 +30,10 @@ while True:
         if file.read().split() == [str(os.readlink("/proc/self"))]:
             break
     assert time.monotonic() < until_s, "orphans stay"
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # pause() could begin after the signal
 print("reaped", flush=True)
-signal.pause()
+signal.sigwait([signal.SIGTERM])
+sys.exit(7)
 """
 
 
