@@ -133,6 +133,9 @@ def test_shutdown_can_cancel_the_calls_that_wait(new_pool, gate):
     pool.submit(abs, 1).result(WAIT_S)
     submitted = [pool.submit(eventually, gate.path.exists) for _ in range(MORE_THAN_ARE_SENT)]
     submitted[-1].add_done_callback(lambda _: gate.open())
-    pool.shutdown(cancel_futures=True)
+    try:
+        pool.shutdown(cancel_futures=True)
+    finally:
+        gate.open()  # if nothing was cancelled, the calls would keep this process alive
     assert submitted[-1].cancelled()
     assert all(future.cancelled() or future.result(0) for future in submitted)
