@@ -1,4 +1,4 @@
-"""A new secret costs no call. After other changes to a name, a warning offers the old answers."""
+"""After a new secret or another change to a name, a warning offers the old answers."""
 
 import re
 import uuid
@@ -88,7 +88,7 @@ def run(request, server, version):
     ],
     ids=["positional", "in a header", "large object", "method", "closure", "default"],
 )
-def test_a_secret_is_no_part_of_a_name(bind, monkeypatch):
+def test_a_new_secret_is_told_from_other_changes(bind, monkeypatch):
     def name(key, variable="SERVICE_API_KEY"):
         with monkeypatch.context() as patch:
             patch.setenv(variable, key)
@@ -120,13 +120,25 @@ def test_of_a_secret_address_only_the_password_is_left_out(template, monkeypatch
     assert name("live", "old") != name("test", "old")
 
 
-def test_a_new_key_costs_no_call_and_causes_one_warning(run, calls, monkeypatch):
-    with noted_warnings() as said:
-        for key in *KEYS, KEYS[1], KEYS[0]:
-            monkeypatch.setenv("SERVICE_API_KEY", key)
-            run(partial(ask, log=calls.path, key=key))
+@pytest.mark.long
+def test_answers_of_another_secret_are_used_only_if_they_are_taken_over(run, calls, monkeypatch):
+    """The secret can be a salt, which decides the answers."""
+
+    def run_with(key, take_over=()):
+        monkeypatch.setenv("SERVICE_API_KEY", key)
+        run(partial(ask, log=calls.path, key=key), take_over)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        run_with(KEYS[0])
+        with pytest.raises(MapReduceWarning, match="only the value of a secret") as offer:
+            run_with(KEYS[1])
+        run_with(KEYS[1], code := find_code(str(offer.value)))
+        run_with(KEYS[1])
     assert calls.count("ask") == 1
-    assert ["a secret variable has changed" in text for text in said] == [True]
+    with pytest.warns(MapReduceWarning, match="only the value of a secret"):
+        run_with("a-third-key-0123456789", code)
+    assert calls.count("ask") == 2
 
 
 @pytest.mark.long

@@ -2,7 +2,7 @@
 
 The keys of entries have the digest of a name, with its place, its bound values and its secrets
 (``fingerprints/names.py``). Each name that runs leaves a *member*, a note under the key of its
-family. The note's own name has no secret in it, and it says which digest the results have::
+family. The note says which digest the results have::
 
     family of `ask`, version 1 ─┬─ ask(model="small", key=…) in /draft ──▶ digest A
                                 ├─ ask(model="small", key=…) in /final ──▶ digest A, taken over
@@ -11,9 +11,9 @@ family. The note's own name has no secret in it, and it says which digest the re
 A run uses the first of these digests:
 
 1. the one that the user has taken over, now or earlier;
-2. the name's exact one, if it has entries, so an unchanged script needs no note;
-3. that of the name's member, which an earlier secret has made, with one warning;
-4. the exact one. If another member has results, a warning offers them.
+2. the name's exact one. If it has no results, and another member has some, a warning offers them.
+
+A new secret is a change like any other, because a secret can decide the answers, as a salt does.
 
 The code in an offer stands for both names, so it has no effect on any other step or later change.
 """
@@ -57,7 +57,7 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
         keys: some of those keys, which show whether it has results.
         places, values, code: as in its ``Name``, to tell people what differs. If a release
             without members has stored the results, only a changed place is known, without its path.
-        exact: the name's exact digest in its last run, which shows whether a secret has changed.
+        without_secrets: the ``digest`` of its ``Name``, which shows that only a secret differs.
     """
 
     digest: bytes
@@ -66,7 +66,7 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
     values: dict[str, bytes] = {}
     code: dict[str, bytes] = {}
     is_taken_over: bool = False
-    exact: bytes = b""
+    without_secrets: bytes = b""
 
 
 class _Choice(NamedTuple):
@@ -128,16 +128,13 @@ class Namesakes:
             if is_replaced or not self._has_results(stored):
                 member = _describe(name, choice.digest, sample_keys(keys))
                 member = replace(member, is_taken_over=choice.is_taken_over)
-                self._save(owner, name, name.digest, member)
-            elif stored is not None and name.exact not in (choice.digest, stored.exact):
-                warn(_describe_new_secret(name), subject=f"new secret for {name.digest.hex()}")
-                self._save(owner, name, name.digest, replace(stored, exact=name.exact))
+                self._save(owner, name, name.exact, member)
         self.offer()
 
     def _choose(self, name: Name, keys: list[str], unlisted: Iterable[Namesake]) -> _Choice:
         family = _family_key(name)
         entries = {entry.name: entry for entry in self._store.find([family]).get(family, ())}
-        entry = entries.pop(name.digest.hex(), None)
+        entry = entries.pop(name.exact.hex(), None)
         own = None if entry is None else read_note(self._store, entry, Namesake)
 
         @functools.cache
@@ -153,10 +150,8 @@ class Namesakes:
                 return _Choice(name, other.digest, True, own)
         if own is not None and own.is_taken_over:
             return _Choice(name, own.digest, True, own)
-        if self._store.find(set(keys)):
+        if self._store.find(set(keys)) or self._has_results(own):
             return _Choice(name, name.exact, False, own)
-        if own is not None and self._has_results(own):
-            return _Choice(name, own.digest, False, own)
         others = [other for other in list_others() if other.digest != name.exact]
         return _Choice(name, name.exact, False, own, others)
 
@@ -183,19 +178,13 @@ def _family_key(name: Name) -> str:
 
 
 def _make_code(name: Name, other: Namesake) -> str:
-    return derive_key(name.digest, other.digest)[:CODE_DIGITS]
+    return derive_key(name.exact, other.digest)[:CODE_DIGITS]
 
 
 def _describe(name: Name, digest: bytes, keys: list[str]) -> Namesake:
     places = {label: encode_name(path) for label, path in name.places.items()}
-    return Namesake(digest, keys, places, name.digest_values(), dict(name.code), exact=name.exact)
-
-
-def _describe_new_secret(name: Name) -> str:
-    return (
-        f"the value of a secret variable has changed since the answers of {name.title} were "
-        "stored, and this run uses them. That is right for a new API key. If the secret decides "
-        "the answers, as a salt does, change the version"
+    return Namesake(
+        digest, keys, places, name.digest_values(), dict(name.code), without_secrets=name.digest
     )
 
 
@@ -220,6 +209,8 @@ def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
 
 
 def _list_differences(before: Namesake, now: Namesake) -> list[str]:
+    if before.without_secrets == now.without_secrets:
+        return ["only the value of a secret variable, such as an API key, has changed"]
     found = [
         f"{label} has changed" + (f" from {path.decode(errors='replace')}" if path else "")
         for label, path in before.places.items()

@@ -1,4 +1,4 @@
-"""The answers of a release outlast a new key, and can be taken over after a move."""
+"""The answers of a release are found, and are offered after a new key or a move."""
 
 import re
 
@@ -38,15 +38,15 @@ print(len(open("calls.log").readlines()), *(warning.message for warning in said)
 @pytest.mark.parametrize(
     ("release", "ways"), [(THIRD, ["calls", "plain"]), (FOURTH, ["step", "calls", "plain"])]
 )
-def test_answers_are_found_with_their_keys_and_then_with_a_new_one(tmp_path, release, ways):
+def test_answers_are_found_with_their_keys_and_offered_to_a_new_one(tmp_path, release, ways):
     versions = Versions(tmp_path)
     uses = "first-key-0123 small", "first-key-0123 large", "second-key-0123 small"
     stored = [f"{use} {way}" for way in ways for use in uses]
     assert versions.script(release, SCRIPT, *stored).split()[0] == str(len(stored))
     new = [f"third-key-0123 {model} {way}" for way in ways for model in ("small", "large")]
     said = versions.script(None, SCRIPT, *stored, *new)
-    assert said.startswith("0 the value of a secret variable has changed")
-    assert "take_over" not in said
+    assert said.split()[0] == str(len(new)), "only the new key makes calls"
+    assert "only the value of a secret variable" in said
     files = [path for path in (tmp_path / "cache").rglob("*") if path.is_file()]
     assert files
     assert not [path for path in files if b"-key-0123" in path.read_bytes()]
