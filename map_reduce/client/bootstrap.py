@@ -93,11 +93,6 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
             if slots is not None:
                 config = replace(config, slots=slots)
             session = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
-            try:
-                _import_for_first_job()
-            except BaseException:
-                session.close()
-                raise
     except BaseException:  # Ctrl-C, too, must not leave worker processes behind
         if interpreter is not None:
             interpreter.end()
@@ -108,16 +103,6 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
 def is_of_an_engine(address: str) -> bool:
     """Whether the address belongs to another engine: ``dask://…``, or only ``ray``."""
     return "://" in address or address in ("dask", "ray", "spark")
-
-
-def _import_for_first_job() -> None:
-    """Import what the first job needs while the worker processes start.
-
-    Later, if another thread of the script holds the interpreter's lock for long, each module would
-    wait for it several times.
-    """
-    import map_reduce.client.launch
-    import map_reduce.pickling.changes  # noqa: F401
 
 
 def _discover(address: str | None) -> ClusterLocation | None:

@@ -200,7 +200,7 @@ class JobMonitor:
                         is_silent=self._session.peers.silences > silences,
                         is_busy=isinstance(error, Refused),
                     ):
-                        raise self._outage_error(outage, error) from error
+                        raise outage.describe_loss(self._job_id, error) from error
                 else:
                     troubles.outage = None
                     if status.progress.phase in ENDED:
@@ -224,16 +224,6 @@ class JobMonitor:
                 pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
-
-    def _outage_error(self, outage: Outage, cause: Exception) -> JobLostError:
-        text = f"job {self._job_id} could not be reached for {outage.length_s:.0f} s ({cause})"
-        if not outage.is_due_to_slow_nodes:
-            return JobLostError(text)
-        return JobLostError(
-            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and can "
-            "still have it. Check the load of their machines; `map-reduce ring` shows which of "
-            "them answer"
-        )
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
         nodes = format_missing_nodes(

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar, cast, overload
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
+from map_reduce.client.iteration import while_open
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset, StoredInput
+    from map_reduce.client.items.context import LoopContext
     from map_reduce.client.job_control import JobControl
     from map_reduce.client.pipeline import runner
     from map_reduce.client.pipeline.collection import Pipeline
@@ -349,9 +351,8 @@ class ServerInterface:
             "dedupe": dedupe,
             "calls_max": calls_max,
         }
-        pipelines = self._pipelines()
-        results = mapping.map_items(pipelines, function, iterables, ordered, options, limits)
-        return pipelines.while_open(results)
+        results = mapping.map_items(self._loops(), function, iterables, ordered, options, limits)
+        return while_open(self._session, results)
 
     def executor(self, *, options: Options | None = None) -> Executor:
         """Return a :class:`concurrent.futures.Executor` that runs calls on all workers.
@@ -369,7 +370,7 @@ class ServerInterface:
         options = executor.check_call_options(options, "server.executor")
         self._session.check_usable()
         self._has_executors = True
-        return executor.ClusterExecutor(self._pipelines(), options, "executor")
+        return executor.ClusterExecutor(self._loops(), options, "executor")
 
     def joblib_backend(self, *, options: Options | None = None) -> Any:
         """Return a backend for ``joblib.parallel_config``, with which joblib uses all workers.
@@ -387,7 +388,7 @@ class ServerInterface:
         except ImportError as error:
             raise ConfigError(f"for a backend, run pip install joblib ({error})") from error
         self._has_executors = True
-        return JoblibBackend(self._pipelines(), options)
+        return JoblibBackend(self._loops(), options)
 
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
         """Store an input in the cluster once, for many jobs.
@@ -586,6 +587,11 @@ class ServerInterface:
             from map_reduce.client.items import dispatch
 
             dispatch.finish_executors(self._session, aborts=aborts)
+
+    def _loops(self) -> LoopContext:
+        from map_reduce.client.items.context import LoopContext
+
+        return LoopContext(self._session, self._progress, self._pipelines)
 
     def _pipelines(self) -> runner.PipelineRunner:
         from map_reduce.client.pipeline import runner

@@ -52,14 +52,19 @@ from map_reduce.client.inputs.splitter import (
     SplitInput,
     has_many_splits,
 )
+from map_reduce.client.task_terms import (
+    check_placement,
+    describe_imports,
+    find_held_secrets,
+    make_task_rules,
+)
 from map_reduce.client.titles import make_title
 from map_reduce.counters import PerTask
 from map_reduce.errors import (
     ClusterError,
-    ConfigError,
     InputError,
 )
-from map_reduce.job import Job, Options
+from map_reduce.job import Job
 from map_reduce.jobs.scheduling.partitioning import partitions_for, splits_max_for
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
@@ -75,20 +80,16 @@ from map_reduce.messages import (
     StagePlan,
     StoredStage,
     SubmitJob,
-    TaskRules,
     get_split_block,
     names,
 )
-from map_reduce.messages.base import SECONDS_MAX
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.pickling.buffers import without_buffers
 from map_reduce.records.record import Birth
 from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.shipping.modules import UsedModules
-from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.user_name import user_name
 from map_reduce.util.user_warnings import warnings_so_far
 
@@ -165,11 +166,7 @@ def submit(
         ClusterError: the cluster does not answer, or did not take the job.
     """
     session.check_usable()
-    if session.uses_engine and (job.options.workers_per_node or job.options.gpus_per_worker):
-        raise ConfigError(
-            "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
-            "by itself. Limit the engine's own workers, or run the job on a ring"
-        )
+    check_placement(session, job.options)
     if not session.is_embedded:
         from map_reduce.client import health_notice
 
@@ -411,7 +408,7 @@ class _Submission:
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
-            rules=_task_rules(self._job.options, avoided),
+            rules=make_task_rules(self._job.options, avoided),
             bounds=bounds,
             plan=plan,
             cache=cache,
@@ -552,38 +549,3 @@ class _Submission:
         self._has_stored = True
         ref = self._session.blocks.put(names.functions(self.job_id), pickled, digest=digest)
         return Functions(b"", ref, digest, self._imports, self._secrets)
-
-
-def describe_imports(session: Session, pickled: bytes) -> bytes:
-    """Return ``Functions.imports`` for pickled functions."""
-    if session.is_private:
-        return slow_imports(without_buffers(pickled))
-    return b"" if session.is_embedded else digest_of_imports()
-
-
-def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
-    """Return the secrets in pickled functions that workers do not get with their environment."""
-    secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
-    if not secrets:
-        return ()
-    from map_reduce.util.secret_values import find_secrets  # late: many programs have no secret
-
-    return find_secrets(without_buffers(pickled), secrets)
-
-
-def _task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskRules:
-    skip = options.skip
-    return TaskRules(
-        skips=skip is not None,
-        skips_max=-1 if skip is None or skip.up_to is None else skip.up_to,
-        skips_share_max=0.0 if skip is None or skip.share is None else float(skip.share),
-        timeout_s=min(float(options.timeout_s or 0.0), SECONDS_MAX),
-        memory_mb_max=options.memory_mb_max or 0,
-        backups=options.backups,
-        priority=float(options.priority),
-        result_ttl_s=float(options.result_ttl_s or 0.0),
-        profile=options.profile,
-        workers_per_node=options.workers_per_node or 0,
-        gpus_per_worker=options.gpus_per_worker,
-        avoided_nodes=avoided,
-    )

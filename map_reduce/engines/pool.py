@@ -139,7 +139,7 @@ class EnginePool:
             self._tasks[task] = None
         self._events.put(partial(self._batch.append, task))
 
-    def expect(self) -> None:
+    def expect(self, tasks: int | None = None) -> None:
         """Does nothing: the engine already has its workers."""
 
     def stop(self, job_id: str, *further: str | int) -> None:

@@ -77,6 +77,8 @@ class BadRecordFilter:
         self._skipped = {"map": 0, "reduce": 0}
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
+        self._lists_positions = skipping.lists_positions
+        self._positions: list[int] = []
 
     def known(self, phase: str, position: int) -> Suspect | None:
         """What earlier attempts have shown about this record or key."""
@@ -98,6 +100,8 @@ class BadRecordFilter:
         self._skipped[phase] += 1
         kind = shortened(self._file.add(phase, bad, given, reason))
         self._errors[kind] += 1
+        if self._lists_positions and given.origin is not None:
+            self._positions.append(given.origin.number or 0)
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
             self._reported.append(replace(bad, kind=kind))
         if 0 <= self._skips_left < sum(self._skipped.values()):
@@ -145,5 +149,9 @@ class BadRecordFilter:
         skipped = self._skipped["map"], self._skipped["reduce"], tuple(self._reported)
         is_uncertain = self.settled is not None or self.doubts.has_bad_file
         return Tally(
-            counters, *skipped, uncertain=int(is_uncertain), errors=rank_errors(self._errors)
+            counters,
+            *skipped,
+            uncertain=int(is_uncertain),
+            errors=rank_errors(self._errors),
+            left_out=tuple(self._positions),
         )

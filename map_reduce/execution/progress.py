@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from operator import length_hint
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
@@ -84,6 +85,7 @@ class ProgressTracker:
             process.
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
+        inbox: gets the items of a lane, with their files.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
         is_preempted: whether another job needs the slot, so that records are to be given back.
         has_told_origin: whether the job's functions have asked where a record comes from.
@@ -103,6 +105,7 @@ class ProgressTracker:
         self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none
+        self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.is_stopped = False
         self.is_preempted = False
         self.has_told_origin = False

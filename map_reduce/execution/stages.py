@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.loops.batch import select_for_batch
+from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord, return_none
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
@@ -98,6 +100,8 @@ def select_functions(
 ) -> LoadedFunctions:
     """Return the functions for an attempt: those of its job, or those of its task in a pipeline."""
     work = order.work
+    if isinstance(functions.map, LoopFunction):
+        return select_for_batch(functions.map, tracker)
     if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):
         return functions
     if not order.attempt.stage:

@@ -21,17 +21,8 @@ if TYPE_CHECKING:
 else:
     MODULES = {
         *("base", "blocks", "cache", "cache_blocks", "entry_names", "history", "identifiers"),
-        *(
-            "calls",
-            "jobs",
-            "local_files",
-            "names",
-            "nodes",
-            "orders",
-            "records",
-            "requests",
-            "ring",
-        ),
+        *("calls", "jobs", "lanes", "local_files", "loops", "names", "nodes", "orders"),
+        *("records", "requests", "ring"),
         *("splits", "stages", "tally", "timeline", "timeouts", "work"),
     }
 

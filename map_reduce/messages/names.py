@@ -106,8 +106,8 @@ def input_block(job_id: str, number: int, choice: int = 0) -> str:
     return _chosen(f"{job_id}/input/{number}", choice)
 
 
-def shared_block(job_id: str, name: str) -> str:
-    """A block that the client of an open job stores for several of its splits."""
+def loop_data(job_id: str, name: str) -> str:
+    """The name by which attempts refer to data that the script of a loop has sent to their node."""
     return f"{job_id}/input/{name}"
 
 

@@ -14,6 +14,8 @@ from map_reduce.messages.calls import *
 from map_reduce.messages.history import *
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import *
+from map_reduce.messages.lanes import *
+from map_reduce.messages.loops import *
 from map_reduce.messages.nodes import *
 from map_reduce.messages.orders import *
 from map_reduce.messages.records import *
@@ -29,10 +31,10 @@ MESSAGES: tuple[type[Message], ...] = tuple(
 )
 """Every message type, for the codec and for tests."""
 
-BULK: tuple[type[Message], ...] = (PutPiece, GetPiece, GetRanges, GetFiles)
+BULK: tuple[type[Message], ...] = (PutPiece, GetPiece, GetRanges, GetFiles, OrderLoop, GetLoopData)
 """Requests on the bulk plane, where they cannot delay others."""
 
-HELD = (GetJob, GetCheck)
+HELD = (GetJob, GetCheck, GetLoopNews)
 """Requests whose answer can be held back for up to ``hold_s``, until there is news."""
 
 HOLD_S_MAX = 60.0

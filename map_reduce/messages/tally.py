@@ -71,13 +71,14 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
     earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
     out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other
-    nodes could run the task.
+    nodes could run the task. ``lists_positions``: fill ``Tally.left_out``.
     """
 
     left: int = -1
     known: tuple[Suspect, ...] = ()
     confirmed: tuple[int, ...] = ()
     has_other_nodes: bool = False
+    lists_positions: bool = False
 
 
 class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -119,6 +120,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     frequent kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage
     all "records" or all "keys" were left out, or that some were and no "items" remain.
     ``steps`` are those of a pipeline. ``answers`` are those of cached calls without ``dedupe``.
+    ``left_out`` has the numbers of all items that an attempt of a loop has left out.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -134,6 +136,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     total_loss: str = ""
     steps: tuple[StepFigures, ...] = ()
     answers: AnswerIds | None = None
+    left_out: tuple[int, ...] = ()
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

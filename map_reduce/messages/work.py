@@ -220,6 +220,12 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     stores_soon: bool = False
 
 
+class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Make the calls for the items that a loop sends while this runs (``lanes.py``)."""
+
+    calls: CallWork
+
+
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Reduce partitions first … last - 1 of all map outputs, given in the order of splits.
 
@@ -280,7 +286,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     input: Count = 0  # as in MapWork
 
 
-Work = CheckWork | SampleWork | CountWork | MapWork | ReduceWork | WholeWork
+Work = CheckWork | SampleWork | CountWork | MapWork | LaneWork | ReduceWork | WholeWork
 
 
 class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_hash=True):

@@ -5,7 +5,8 @@
                      │       ──▶ Repair      (copies)
                      │       ──▶ Records     (the replica)
                      │       ──▶ Masters     (jobs)
-                     └───────▶  Attempts ──▶ WorkerPool
+                     │       ──▶ Lender      (loops) ──┐
+                     └─────────▶ Attempts ─────────────┴─▶ WorkerPool
     loops:  ring maintenance · directory of nodes · heartbeats and housekeeping · repair ·
             repair of records · watching the masters of other nodes' jobs · ticks of its own masters
 
@@ -51,6 +52,7 @@ from map_reduce.messages import (
     GetOutput,
     GetPackages,
     GetPastJobs,
+    JobLine,
     ListPastJobs,
     Message,
     NewPastJobs,
@@ -69,8 +71,9 @@ from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.handlers import block_handlers, record_handlers
 from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, RequestTable
+from map_reduce.server.lending import LendingParts
+from map_reduce.server.loop_handlers import with_loops
 from map_reduce.server.parts import NodeBase, build_parts
-from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
 from map_reduce.server.stores import resolve_data_folder
 from map_reduce.server.worker_pool import NodeWorkers
 from map_reduce.transport import Transport
@@ -100,6 +103,7 @@ class Node:
         join: addresses of members of the ring to join; empty for the first node of a ring.
         found: begin the ring at this node's turn, if none of ``join`` is in one.
         workers: already started for a node at this address; the node closes them.
+        lending: the parts that a script has made already for these workers.
         alone: whether no other node can ever join, as in a user's own process.
         expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
         log_lines: returns the last lines of its log, for its status.
@@ -118,6 +122,7 @@ class Node:
         join: Sequence[Address] = (),
         found: bool = False,
         workers: NodeWorkers | None = None,
+        lending: LendingParts | None = None,
         alone: bool = False,
         expires_at_s: Callable[[], float | None] = lambda: None,
         log_lines: Callable[[], tuple[tuple[float, str], ...]] = tuple,
@@ -125,7 +130,7 @@ class Node:
         self._log_lines = log_lines
         self.cluster = cluster or ClusterConfig()
         self.stop_requested = threading.Event()
-        self.changes = ChangeListeners()
+        self.changes = ChangeListeners() if lending is None else lending.changes
         self._clock = MonotonicClock()
         self._started_s = self._clock.now_s()
         self._lateness = LoadAllowance(self._clock)
@@ -141,7 +146,8 @@ class Node:
         self._closers.callback(links.close)  # last, since it waits for calls to other nodes
         self._closers.callback(transport.close)
         try:
-            self.config = resolve_data_folder(config or NodeConfig())
+            config = config or NodeConfig()
+            self.config = resolve_data_folder(config) if lending is None else config
             base = NodeBase(
                 config=self.config,
                 cluster=self.cluster,
@@ -154,8 +160,9 @@ class Node:
                 loops=self._loops,
                 expires_at_s=expires_at_s,
             )
-            parts = self._parts = build_parts(base, transport, self.handle, workers)
-            self.peers, self.history = parts.local.peers, parts.local.history
+            parts = self._parts = build_parts(base, transport, self.handle, workers, lending)
+            self.peers, self.history = parts.local.peers, parts.local.lending.history
+            self._lender = parts.local.lending.lender
             self.blocks, self.records = parts.ring.blocks, parts.ring.records
             self.cache, self.outputs = parts.cache.store, parts.executor.printed
             self.repair = parts.repair.blocks
@@ -179,6 +186,7 @@ class Node:
             self.changes,
             self._parts.masters.has_news,
             self._parts.executor.attempts.has_verdict,
+            self._lender.has_news,
             holds_max=holds_max(),
         )
         services = self._parts.repair.services
@@ -213,6 +221,7 @@ class Node:
                 "map-reduce-health",
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
                 (self._load.measure, lambda: HEALTH_INTERVAL_S),
+                (self._lender.forget_silent, lambda: HEALTH_INTERVAL_S),
             )
         )
         if self.history.jobs_max:
@@ -232,10 +241,6 @@ class Node:
         for loop in loops:
             loop.start()
             self._closers.callback(loop.close)
-        if self._alone:
-            status_loop = PeriodicThread("map-reduce-status-file", self._status_file_task())
-            status_loop.start()
-            self._closers.callback(status_loop.close)
 
     def _start_standalone(self) -> None:
         self.peers.cluster_id = self.config.cluster_id or uuid.uuid4().hex
@@ -243,18 +248,12 @@ class Node:
         records = self._parts.repair.lone_records
         assert records is not None
         forget = records.step, lambda: FORGET_INTERVAL_S
-        tasks = *self._job_tasks().values(), forget, self._status_file_task()
+        tasks = *self._job_tasks().values(), forget
         # There is no other node, so none of these tasks has to wait, and one thread runs them all.
         # It begins late, since a thread that has work delays the script.
         rounds = PeriodicThread("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
         rounds.start()
         self._closers.callback(rounds.close)
-
-    def _status_file_task(self) -> LoopTask:
-        """Return the task that publishes the jobs of a script for other programs of its user."""
-        status_file = StatusFileWriter(self.handle, self.outputs)
-        self._closers.callback(status_file.close)
-        return status_file.step, lambda: STATUS_INTERVAL_S
 
     def _job_tasks(self) -> Mapping[str, LoopTask]:
         def step(steps: Callable[[], Steps[None]]) -> None:
@@ -277,11 +276,6 @@ class Node:
         """Stop the calls of this node's workers, and return when their answers are stored."""
         self._parts.executor.attempts.stop_calls()
 
-    def expect_work(self) -> None:
-        """Prepare for a job with work for every slot, which a client in this process is about to
-        submit."""
-        self._parts.local.pool.expect()
-
     @property
     def address(self) -> Address:
         return self.peers.member.address
@@ -303,7 +297,7 @@ class Node:
 
     def _answer_table(self) -> RequestTable:
         return {
-            **self._parts.jobs.answers(),
+            **with_loops(self._parts.jobs.answers(), self._lender, self.peers.member),
             **block_handlers(
                 self._parts.local.store,
                 self.repair,
@@ -360,7 +354,7 @@ class Node:
             slots_busy=len(local.pool.running()),
             blocks=blocks,
             block_bytes=block_bytes,
-            jobs=self._parts.masters.lines(),
+            jobs=self._list_jobs(),
             watched=self._parts.masters.watcher.lines(),
             predecessor=predecessor,
             successors=successors,
@@ -375,6 +369,9 @@ class Node:
             memory=Usage(load.memory_used_bytes, load.memory_bytes),
             disk=Usage(disk.total_bytes - disk.free_bytes, disk.total_bytes),
         )
+
+    def _list_jobs(self) -> tuple[JobLine, ...]:
+        return self._parts.masters.lines() + self._lender.board.lines()
 
     def vitals(self) -> Vitals:
         """Return the state of this node. The node sends itself a request through its own port, to
@@ -414,7 +411,7 @@ class Node:
             records=local.replica.count(),
             disk_free_bytes=local.room.free_bytes(),
             certificates_end_at_s=self._expires_at_s(),
-            jobs=Counter(line.progress.phase for line in self._parts.masters.lines()),
+            jobs=Counter(line.progress.phase for line in self._list_jobs()),
             done=self._parts.executor.done.totals(),
         )
 

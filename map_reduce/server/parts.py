@@ -23,7 +23,6 @@ from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.work_totals import WorkCounter
-from map_reduce.jobs.history.store import History
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.directory import NodeDirectory
@@ -34,6 +33,7 @@ from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
     EndedJob,
+    EndJob,
     HealthProblem,
     OrderAttempts,
     ReportAttempts,
@@ -57,9 +57,9 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.job_handlers import JobHandlers
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
+from map_reduce.server.lending import LendingParts, RingHooks, open_lending
 from map_reduce.server.stores import (
     open_blocks,
-    open_history,
     open_records,
     open_restored_jobs,
 )
@@ -123,7 +123,7 @@ class NodeResources(NamedTuple):
     pool: NodePool
     remote_workers: RemoteWorkers | None
     store: BlockStore
-    history: History
+    lending: LendingParts
     replica: LocalReplica
     room: DiskSpaceMonitor
 
@@ -178,20 +178,26 @@ class NodeParts(NamedTuple):
 
 
 def build_parts(
-    base: NodeBase, transport: Transport, handler: Handler, workers: NodeWorkers | None
+    base: NodeBase,
+    transport: Transport,
+    handler: Handler,
+    workers: NodeWorkers | None,
+    lending: LendingParts | None,
 ) -> NodeParts:
     """Make all parts of a node.
 
     Args:
         handler: answers the requests that the node sends to itself.
         workers: already started for the node; None: they are started here.
+        lending: made already for these workers, by a script that closes them.
     """
 
     def forget_job(job_id: str, blocks: bool) -> None:
         jobs.end(job_id, blocks)
+        local.lending.lender.end(job_id)
         if blocks:
             if not base.is_embedded:
-                record_unreported_end(local.history, local.replica, job_id)
+                record_unreported_end(local.lending.history, local.replica, job_id)
             ring.records.bury_job(job_id)
 
     def block_changed(name: str) -> None:
@@ -199,7 +205,10 @@ def build_parts(
         if cache.service is not None:
             cache.service.changed(name)
 
-    local = _open_resources(base, transport, handler, workers)
+    def announce(job_id: str, past: bytes) -> None:
+        masters.broadcast(EndJob(job_id, blocks=True, past=past))
+
+    local = _open_resources(base, transport, handler, workers, lending, announce)
     ring = _build_ring(base, local, lambda nodes: masters.nodes_changed(nodes))
     cache = _build_cache(base, local, ring, lambda group: repair.blocks.ended(group))
     executor = _build_executor(
@@ -212,7 +221,12 @@ def build_parts(
 
 
 def _open_resources(
-    base: NodeBase, transport: Transport, handler: Handler, workers: NodeWorkers | None
+    base: NodeBase,
+    transport: Transport,
+    handler: Handler,
+    workers: NodeWorkers | None,
+    lending: LendingParts | None,
+    announce: Callable[[str, bytes], None],
 ) -> NodeResources:
     config, closers = base.config, base.closers
     address = transport.listen(Address(config.host, config.port))
@@ -225,17 +239,19 @@ def _open_resources(
         handler=handler,
         deadlines=base.lateness,
     )
-    scratch, pool, remote_workers = workers or _start_workers(base, address)
-    closers.callback(scratch.close)
-    closers.callback(pool.close)
+    scratch, pool, remote_workers = workers = workers or _start_workers(base, address)
+    if lending is None:
+        closers.callback(workers.close)
     store = open_blocks(config, scratch, alone=base.is_embedded)
     closers.callback(store.close)
-    history = open_history(config, scratch, alone=base.is_embedded)
-    closers.callback(history.close)
     replica = LocalReplica(address, record_store)
     folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
     room = DiskSpaceMonitor(folders, config.disk_keep_mb)
-    return NodeResources(peers, scratch, pool, remote_workers, store, history, replica, room)
+    if lending is None:
+        ring = None if base.is_embedded else RingHooks(room.refusal, announce)
+        lending = open_lending(config, workers, base.changes, ring)
+        closers.callback(lending.history.close)
+    return NodeResources(peers, scratch, pool, remote_workers, store, lending, replica, room)
 
 
 def _start_workers(base: NodeBase, address: Address) -> NodeWorkers:
@@ -326,7 +342,7 @@ def _build_executor(
     is_over: Callable[[str], bool],
 ) -> ExecutorParts:
     config, peers = base.config, local.peers
-    printed, done = PrintedLines(), WorkCounter()
+    printed, done = local.lending.printed, local.lending.done
     fetched = local.scratch.path / "fetched"  # made when it is needed
     driver = ThreadDriver(peers, ring.records, ring.blocks)
     attempts = Executor(
@@ -435,8 +451,8 @@ def _build_masters(
             reaches_attempts=local.remote_workers is None,
         ),
         changes=base.changes,
-        note_past=local.history.note,
-        final_value=partial(final_value, local.history, local.replica),
+        note_past=local.lending.history.note,
+        final_value=partial(final_value, local.lending.history, local.replica),
         ended=done.job_ended,
         has_free_slot=lambda: local.pool.busy() < local.pool.slots,
         store_stage=partial(store_stage, cache.store, ring.blocks, local.scratch.path),

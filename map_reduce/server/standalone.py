@@ -8,14 +8,13 @@ it 5 ms. All other nodes use ``clustered.py``, and so does a script's node with 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.store import BlockStore
-from map_reduce.errors import NotListening
 from map_reduce.messages import (
     BlockRef,
     EndedJob,
@@ -23,40 +22,16 @@ from map_reduce.messages import (
     HealthProblem,
     Message,
     No,
-    Request,
     Route,
 )
-from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.replica import LocalReplica
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.transport import Clock, Handler, ToHold
+from map_reduce.transport import Clock
 from map_reduce.transport.peers import Peers
 
 if TYPE_CHECKING:
     from map_reduce.ring.service import RingService
-
-
-class StandaloneTransport:
-    """The ``Transport`` port for a node that nobody else can reach. The node answers its own
-    requests and those of its client by itself."""
-
-    def listen(self, address: Address) -> Address:
-        return address
-
-    def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
-        """Do nothing: no request can arrive."""
-
-    def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
-        raise NotListening(f"{peer}: this node has no connections to others")
-
-    def call_series(self, peer: Address, requests: Sequence[Request], *_: object) -> list[Message]:
-        return [self.call(peer, request, 0.0) for request in requests]
-
-    def post(self, peer: Address, request: Request, timeout_s: float) -> None:
-        """Do nothing: there is no other node."""
-
-    def close(self) -> None:
-        """Do nothing: there are no connections."""
 
 
 class StandaloneRing:

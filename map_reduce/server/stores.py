@@ -14,13 +14,10 @@ from typing import TYPE_CHECKING
 from map_reduce.blocks.disk_store import DiskBlockStore, delete_leftovers
 from map_reduce.blocks.store import BlockStore
 from map_reduce.blocks.tiered_store import TieredBlockStore
-from map_reduce.jobs.history.store import History
 from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
-from map_reduce.server.status_file import current_command
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.scratch import ScratchFolder
-from map_reduce.util.user_folders import history_folder
 
 if TYPE_CHECKING:
     from map_reduce.jobs.executor.restored import RestoredJobs
@@ -76,18 +73,3 @@ def open_records(data_folder: Path | None) -> RecordStore:
     make_private(data_folder)
     # What a full disk holds can be useless after a restart, and records need a little room.
     return disk_store.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))
-
-
-def open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> History:
-    """Open the history of ended jobs; a node in a script uses the user's own history."""
-    if config.data_folder is not None:
-        folder = config.data_folder / "history"
-    else:
-        folder = history_folder() if alone else scratch.path / "history"
-    return History(
-        folder,
-        jobs_max=config.history_jobs_max,
-        days_max=config.history_days_max,
-        later=alone,
-        command=current_command if alone else lambda: "",
-    )

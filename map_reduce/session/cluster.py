@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,10 +16,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from map_reduce._version import PYTHON
-from map_reduce.blocks.service import RingBlocks
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -32,9 +30,6 @@ from map_reduce.errors import (
 from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
-from map_reduce.records.service import Records
-from map_reduce.ring.lookup import lookup
-from map_reduce.ring.survey import survey
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.transport import Posted, Transport
@@ -43,10 +38,13 @@ from map_reduce.transport.deadlines import ResponseTimeAllowance
 from map_reduce.transport.peers import Peers, perform
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
+    from map_reduce.blocks.service import RingBlocks
     from map_reduce.cache.store import CacheStore, ManagedStore
-    from map_reduce.messages import WrittenLine
+    from map_reduce.jobs.master.changes import ChangeListeners
+    from map_reduce.messages import LoopRoom, WrittenLine
+    from map_reduce.records.service import Records
     from map_reduce.server.discovery import ClusterLocation
-    from map_reduce.server.node import Node
+    from map_reduce.server.script_node import ScriptNode
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +73,18 @@ LISTED_MAX = 64
 it is not older than ``CAPACITY_VALID_S``."""
 
 
+class OpenLoop(Protocol):
+    """A loop of this script, which ends with its session."""
+
+    is_closing: bool
+
+    def close(self) -> None:
+        """Cancel it, unless it has ended."""
+
+    def wait(self) -> None:
+        """After that, wait until the nodes know of its end."""
+
+
 class Session:
     """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe
     to use from many threads.
@@ -94,7 +104,7 @@ class Session:
         cluster: ClusterConfig,
         cluster_id: str,
         closers: Sequence[Callable[[], None]],
-        node: Node | None = None,
+        node: ScriptNode | None = None,
         remote: bool = False,
         python: str = PYTHON,
     ) -> None:
@@ -127,20 +137,40 @@ class Session:
         self._closers = ExitStack()  # runs all of them once, even if one fails
         for closer in closers:
             self._closers.callback(closer)
-        if node is not None:
-            self.blocks, self.records = node.blocks, node.records
-        else:
-            self.blocks = RingBlocks(peers, self._locate_cached, replicas=cluster.replicas)
-            self.records = self._client_records()
-            self._closers.callback(self.records.close)
-        self._closers.callback(self.blocks.close)
+        if node is None:
+            self.blocks, self.records = self._open_client_stores()
+        self.loops: set[OpenLoop] = set()
+        """The loops of this script whose ends the nodes do not know yet."""
+        self.rooms: dict[Member, LoopRoom] = {}
+        """What the nodes have last told a loop of their slots."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
         self._closers.callback(self.settle)
+        self._closers.callback(self._close_loops)
         self._node = node
         self._remote = remote
         self._owner_pid = os.getpid()
         self._closed = False
+
+    @cached_property
+    def blocks(self) -> RingBlocks:
+        assert self._node is not None
+        return self._node.whole.blocks
+
+    @cached_property
+    def records(self) -> Records:
+        assert self._node is not None
+        return self._node.whole.records
+
+    @property
+    def changes(self) -> ChangeListeners:
+        """Tells of news of the jobs and loops of a node in this process."""
+        assert self._node is not None
+        return self._node.lending.changes
+
+    @property
+    def has_recent_members(self) -> bool:
+        return time.monotonic() < self._walked_s + FOLLOW_S_MIN
 
     @property
     def patient_peers(self) -> Peers:
@@ -178,7 +208,7 @@ class Session:
                 "Spark or an executor. Leave out Options(cache=...), or run the job without that "
                 "engine: in this script, or on a ring (`map-reduce cluster`)"
             )
-        return self.ring_cache if self._node is None else self._node.cache
+        return self.ring_cache if self._node is None else self._node.whole.cache
 
     @cached_property
     def ring_cache(self) -> ManagedStore:
@@ -192,11 +222,15 @@ class Session:
             requests, self.peers, self._locate_cached, self.blocks, replicas=self.cluster.replicas
         )
 
-    def _client_records(self) -> Records:
-        import secrets  # late: it loads OpenSSL, which an embedded node does not need
+    def _open_client_stores(self) -> tuple[RingBlocks, Records]:
+        import random  # late, like the others: an embedded node needs none of them for a loop
+        import secrets
+
+        from map_reduce.blocks.service import RingBlocks
+        from map_reduce.records.service import Records
 
         incarnation = secrets.randbits(63)  # a new number, as a node takes from its clock
-        return Records(
+        records = Records(
             peers=self.peers,
             clock=MonotonicClock(),
             me=Member(Address("a client", 0), incarnation),
@@ -206,6 +240,10 @@ class Session:
             rng=random.Random(),
             ring_members=self.members,
         )
+        self._closers.callback(records.close)
+        blocks = RingBlocks(self.peers, self._locate_cached, replicas=self.cluster.replicas)
+        self._closers.callback(blocks.close)
+        return blocks, records
 
     def with_retries(self, call: Callable[[], T], *, outlasts_overload: bool = True) -> T:
         """Call a function that needs answers from nodes. If nodes are silent they may be busy, so
@@ -264,6 +302,7 @@ class Session:
         Of the known nodes, the one nearest to the place is asked first, and silent ones last. If
         all nodes are known, as after :meth:`members`, this takes one request.
         """
+        from map_reduce.ring.lookup import lookup
 
         def rank(entry: Address) -> tuple[bool, int]:
             return self.peers.is_silent(entry), distance(target, entry.identifier)
@@ -282,6 +321,8 @@ class Session:
     def members(self) -> tuple[Member, ...]:
         """Return all members, in ring order; later lookups can start at any of them. Raises
         Unreachable."""
+        from map_reduce.ring.survey import survey
+
         members = perform(survey(self._entries), self.peers.ask)
         self._entries = tuple(member.address for member in members)
         self.last_members = members
@@ -360,13 +401,23 @@ class Session:
     def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
         """Note a request whose answer nobody waits for. If it turns out not to be Done, ``retry``
         repeats the request."""
-        self.settle()
+        self._read_posted()
         with self._lock:
             self._unread.append((posted, retry))
 
     def settle(self) -> None:
         """Return when the nodes have executed all posted requests. Call this before asking for
         jobs."""
+        for loop in [*self.loops]:
+            if loop.is_closing:
+                loop.wait()
+        self._read_posted()
+
+    def _close_loops(self) -> None:
+        for loop in [*self.loops]:
+            loop.close()
+
+    def _read_posted(self) -> None:
         with self._lock:
             unread, self._unread = self._unread, []
         for posted, retry in unread:
@@ -383,16 +434,16 @@ class Session:
         """Whether the cluster is a node in this process, which ends with it."""
         return self._node is not None
 
-    def expect_work(self) -> None:
-        """Start the worker processes of a node in this process while the input is cut, because the
-        new job has work for every slot."""
+    def expect_work(self, tasks: int | None = None) -> None:
+        """Start the worker processes of a node in this process, while so many tasks are being
+        prepared; None: one for every slot."""
         if self._node is not None:
-            self._node.expect_work()
+            self._node.workers.pool.expect(tasks)
 
     def listen(self, listener: Callable[[str, Sequence[WrittenLine]], None]) -> None:
         """Call ``listener`` with the lines that tasks of a node in this process write, by job."""
         if self._node is not None:
-            self._node.outputs.listener = listener
+            self._node.lending.printed.listener = listener
 
     @contextmanager
     def hearing(self, name: str) -> Iterator[ChangeWaiter]:
@@ -401,7 +452,7 @@ class Session:
         if self._node is None:
             yield ChangeWaiter(threading.Event(), is_notified=False)
         else:
-            with self._node.changes.hearing(name) as event:
+            with self.changes.hearing(name) as event:
                 yield ChangeWaiter(event, is_notified=True)
 
     @property

@@ -12,7 +12,6 @@ and the imports run meanwhile. For this reason the module imports little.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from map_reduce.workers.interpreter import (
@@ -62,7 +61,7 @@ def embed(
         f"{HOST}:{PORT}", cluster, config, alone=True, prestarted=prestarted
     )
     try:
-        return _open_session(cluster, config, lambda: open_pool(starting, config))
+        return _open_session(cluster, config, open_pool(starting, config))
     except BaseException:
         starting.close()
         raise
@@ -73,33 +72,24 @@ def embed_with(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig)
     from dataclasses import replace
 
     config = replace(config, host=HOST, port=PORT)
-    return _open_session(cluster, config, lambda: workers)
+    return _open_session(cluster, config, workers)
 
 
-def _open_session(
-    cluster: ClusterConfig, config: NodeConfig, start_workers: Callable[[], NodeWorkers]
-) -> Session:
-    from map_reduce.server.node import Node
-    from map_reduce.server.standalone import StandaloneTransport
+def _open_session(cluster: ClusterConfig, config: NodeConfig, workers: NodeWorkers) -> Session:
+    from map_reduce.messages.identifiers import Address
+    from map_reduce.server.script_node import ScriptNode
     from map_reduce.session.cluster import Session  # late: for a quick start
     from map_reduce.transport.peers import Peers
+    from map_reduce.transport.standalone import StandaloneTransport
 
-    workers = start_workers()
-    try:
-        transport = StandaloneTransport()
-        node = Node(transport, cluster=cluster, config=config, workers=workers, alone=True)
-        node.follow_remote_workers()
-    except BaseException:
-        workers.close()
-        raise
-    peers = Peers(
-        transport, timeout_s=cluster.request_timeout_s, handler=node.handle, here=node.address
-    )
+    node, here = ScriptNode(workers, cluster, config), Address(HOST, PORT)
+    timeout_s = cluster.request_timeout_s
+    peers = Peers(StandaloneTransport(), timeout_s=timeout_s, handler=node.handle, here=here)
     return Session(
         peers=peers,
-        entries=[node.address],
+        entries=[here],
         cluster=cluster,
-        cluster_id=node.peers.cluster_id,
+        cluster_id=node.cluster_id,
         closers=[node.close, peers.cut_off],  # the last one first
         node=node,
         remote=workers.remote is not None,

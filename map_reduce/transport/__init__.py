@@ -1,6 +1,6 @@
 """Send requests to other nodes: the interfaces of a transport and a clock, and procedures.
 
-Nodes and clients talk over Pyro4. A node in a script needs no network (``server/standalone.py``)::
+Nodes and clients talk over Pyro4. A node in a script needs no network (``standalone.py``)::
 
     effects.py           what procedures yield to ask nodes or to wait
     peers.py             ask nodes, and turn refusals into errors

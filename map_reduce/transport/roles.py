@@ -21,9 +21,10 @@ from map_reduce.messages import (
     CancelJob,
     CheckFunctions,
     ClientRequest,
-    FeedJob,
     GetJob,
+    GetLoopNews,
     GetTasks,
+    OrderLoop,
     PutPiece,
     ReleaseJob,
     Request,
@@ -34,6 +35,8 @@ from map_reduce.messages.identifiers import DIGEST_BYTES
 
 WARN_DAYS = 14
 """Nodes warn this many days before a certificate expires."""
+
+_ABOUT_A_JOB = SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, OrderLoop, GetLoopNews
 
 
 class Role(enum.Enum):
@@ -87,7 +90,7 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
         return f"only nodes can send {type(body).__name__}, and {caller} is not a node"
     if isinstance(body, PutPiece):
         return _block_refusal(body.ref)
-    if isinstance(body, SubmitJob | GetJob | GetTasks | FeedJob | CancelJob | ReleaseJob):
+    if isinstance(body, _ABOUT_A_JOB):
         return (
             None if names.is_job_id(body.job_id) else f"{body.job_id[:80]!r} is not the id of a job"
         )

@@ -1,13 +1,17 @@
-"""Carries allowances from a node to one attempt, and the status of its calls back."""
+"""Carries allowances from a node to one attempt, and the status of its calls back. The link of a
+lane also carries its items and their answers."""
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable
+from pathlib import Path
 
 from msgspec.structs import replace
 
 from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.lanes import FeedLane, LaneAnswers
 
 
 class CallLink:
@@ -43,6 +47,10 @@ class CallLink:
         with self._lock:
             self._on_change, self._is_new = on_change, True
 
+    @property
+    def is_connected(self) -> bool:
+        return self._on_change is not None
+
     def take(self) -> tuple[Allowance, float] | None:
         """Return the allowance and the time of its arrival, if the worker does not have it yet."""
         with self._lock:
@@ -64,3 +72,32 @@ class CallLink:
             if self._now_s() - self._arrived_s < self._allowance.lease_s:
                 return status
         return replace(status, allowance=replace(status.allowance, calls=0, rate_per_s=0.0))
+
+
+class LaneLink(CallLink):
+    """The link of a lane. A slot's thread calls the two functions, which must not block it.
+
+    Attributes:
+        feeds: those that the worker does not have yet, each with the files of its items.
+    """
+
+    def __init__(
+        self,
+        allowance: Allowance,
+        now_s: Callable[[], float],
+        on_status: Callable[[CallStatus], None],
+        on_answers: Callable[[LaneAnswers], None],
+    ) -> None:
+        super().__init__(allowance, now_s)
+        self.feeds: deque[tuple[FeedLane, tuple[Path, ...]]] = deque()
+        self.on_answers = on_answers
+        self._on_status = on_status
+
+    def feed(self, feed: FeedLane, files: tuple[Path, ...]) -> None:
+        self.feeds.append((feed, files))
+        if (on_change := self._on_change) is not None:
+            on_change()
+
+    def note(self, status: CallStatus) -> bool:
+        self._on_status(status)
+        return super().note(status)

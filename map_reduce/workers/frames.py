@@ -20,6 +20,7 @@ from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.work import Outcome, Rest, StartAttempt
 
@@ -80,6 +81,14 @@ class SetAllowance(_Frame, frozen=True):
     arrived_s: float  # at the node, by the machine's monotonic clock; its lease counts from then
 
 
+class Feed(_Frame, frozen=True):
+    """Items for the running lane. ``files`` has the path of each that is not inline, in order."""
+
+    number: int
+    feed: FeedLane
+    files: tuple[Path, ...] = ()
+
+
 class Ready(_Frame, frozen=True):
     """The process has imported everything and is ready for an attempt."""
 
@@ -116,6 +125,14 @@ class EntryMade(_Frame, frozen=True):
 
     number: int  # the number in Run
     name: EntryName
+
+
+class Answered(_Frame, frozen=True):
+    """News of the running lane. Large results have come as entries, named by their items."""
+
+    number: int  # the number in Run
+    answers: LaneAnswers
+    written: int = 0  # see Report
 
 
 class SetUpBegan(_Frame, frozen=True):
@@ -176,9 +193,10 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Preempt | SetAllowance | CleanUp
+ToWorker = Run | Recall | Preempt | SetAllowance | Feed | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
-FromWorker = _AboutValues | Ready | Imported | Report | GaveBack | EntryMade | Recalled | Ended
+_AboutAttempt = Report | GaveBack | EntryMade | Answered | Recalled | Ended
+FromWorker = _AboutValues | _AboutAttempt | Ready | Imported
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 

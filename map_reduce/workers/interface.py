@@ -19,6 +19,7 @@ from map_reduce.messages.work import (
     AttemptId,
     CheckWork,
     CountWork,
+    LaneWork,
     MapWork,
     Outcome,
     Rest,
@@ -73,8 +74,8 @@ class WorkerPool(Protocol):
 class NodePool(WorkerPool, Protocol):
     """A pool that can prepare for work."""
 
-    def expect(self) -> None:
-        """Prepare: there will be work for every slot soon."""
+    def expect(self, tasks: int | None = None) -> None:
+        """Prepare: there will be so many tasks soon; None: one for every slot."""
 
 
 LAST_LINES = 20
@@ -142,6 +143,8 @@ class Assignment(msgspec.Struct, eq=False):
     def is_divisible(self) -> bool:
         """Whether its master takes back the records that it has not begun."""
         work = self.order.work
+        if isinstance(work, LaneWork):
+            return True
         return isinstance(work, MapWork | WholeWork) and math.isfinite(work.patience_s)
 
     def folder(self, scratch: Path) -> Path:

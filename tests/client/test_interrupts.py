@@ -65,9 +65,8 @@ def server() -> Iterator[ServerInterface]:
 
 def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], bool]:
     """Whether the job is waited for, while all workers are busy."""
-    node = server._session._node
-    assert node is not None
-    return lambda: job._wait_lock.locked() and len(node._parts.local.pool.running()) == 2
+    pool = server._session._node.workers.pool
+    return lambda: job._wait_lock.locked() and len(pool.running()) == 2
 
 
 WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {

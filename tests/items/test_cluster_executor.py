@@ -11,7 +11,7 @@ from concurrent.futures import wait
 import pytest
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.items import open_run
+from map_reduce.client.items import links
 from map_reduce.client.items.packing import CallPacker
 from map_reduce.errors import (
     ConfigError,
@@ -31,6 +31,15 @@ def run_script(folder, text):
     (folder / "script.py").write_text(textwrap.dedent(text))
     command = [sys.executable, "script.py"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
+
+
+def record_data_sent(monkeypatch):
+    """Return a list that gets the size of all data that is sent to the node."""
+    sizes, put = [], links.PutData
+    monkeypatch.setattr(
+        links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)
+    )
+    return sizes
 
 
 def test_many_functions_are_one_job_and_closures_share_processes(server):
@@ -92,14 +101,7 @@ def test_a_function_that_workers_cannot_load_fails_alone(server, gate):
 
 def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, monkeypatch):
     numpy = pytest.importorskip("numpy")
-    stored, put = [], server._session.blocks.put
-    monkeypatch.setattr(
-        server._session.blocks,
-        "put",
-        lambda name, data, *more, **named: (
-            stored.append(len(data)) or put(name, data, *more, **named)
-        ),
-    )
+    stored = record_data_sent(monkeypatch)
 
     def take(holder):
         holder["array"][1] += 1
@@ -112,15 +114,6 @@ def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, mon
         after = [pool.submit(take, {"array": array}).result(WAIT_S) for _ in range(3)]
     assert [future.result() for future in before] + after == [1] * 10 + [6] * 3
     assert sum(stored) // array.nbytes == 2
-
-
-def test_a_further_job_gets_the_functions_and_arrays_again(server, monkeypatch):
-    numpy = pytest.importorskip("numpy")
-    monkeypatch.setattr(open_run, "SPLITS_PER_JOB", 3)
-    array = numpy.ones(1 << 18)
-    with server.executor() as pool:
-        submitted = [pool.submit(lambda data, n=n: data.sum() + n, array) for n in range(5)]
-    assert [future.result() for future in submitted] == [len(array) + n for n in range(5)]
 
 
 def test_the_bundle_names_the_packages_of_a_call_so_that_nodes_can_import_them_ahead():

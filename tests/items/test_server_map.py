@@ -14,7 +14,7 @@ from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client import progress_bar
-from map_reduce.client.items import mapping, open_run
+from map_reduce.client.items import map_loop, mapping
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
@@ -26,7 +26,7 @@ from map_reduce.errors import (
 )
 
 WAYS = {
-    "open job": {},
+    "batches": {},
     "limits": {"concurrency": 4},
     "cache": {"options": Options(cache=True)},
 }
@@ -99,9 +99,9 @@ def test_a_slow_item_holds_back_only_the_order(server, gate):
 
 
 def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatch):
-    monkeypatch.setattr(mapping, "WAITING_BYTES_MAX", 1)
+    monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1)
     wait, numbers, seen = gate.waiter(), itertools.count(), []
-    has_room = mapping._MapLoop._has_room
+    has_room = map_loop.MapLoop._has_room
 
     def open_when_full(loop):
         if loop._waiting_bytes and loop._run.batches_in_flight == 1 and not has_room(loop):
@@ -109,7 +109,7 @@ def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatc
             gate.open()
         return has_room(loop)
 
-    monkeypatch.setattr(mapping._MapLoop, "_has_room", open_when_full)
+    monkeypatch.setattr(map_loop.MapLoop, "_has_room", open_when_full)
     assert next(server.map(lambda n: n or wait(), numbers)) is True
     assert seen[0] < 100
 
@@ -169,15 +169,6 @@ def test_a_seed_gives_the_numbers_of_a_pipeline(server):
     options = Options(seed=7)
     expected = server.read(range(200), options=options).map(draw).collect()
     assert list(server.map(draw, iter(range(200)), options=options)) == expected
-
-
-def test_a_long_run_is_divided_among_jobs_that_are_deleted(server, monkeypatch):
-    monkeypatch.setattr(open_run, "SPLITS_PER_JOB", 5)
-    assert list(server.map(bin, range(200))) == [*map(bin, range(200))]
-    eventually(lambda: not server.jobs())
-    phases = [job.phase for job in server.history() if job.name == "map(bin)"]
-    assert len(phases) > 1
-    assert set(phases) == {"done"}
 
 
 def test_calls_have_no_time_limit_unless_the_options_set_one(monkeypatch):

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TypeVar
 
-from map_reduce.errors import ClusterError, NotListening, NotTrusted, Unreachable
+from map_reduce.errors import ClusterError, JobLostError, NotListening, NotTrusted, Unreachable
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, CUT_OFF_S_MAX, JOB_LOST_S, SLOW_S_MAX
@@ -86,6 +86,17 @@ class Outage:
                 self._session.tell_of_slow_nodes(self._warn)
         since_s = max(self._cut_off_s or self._began_s, self._slow_s or self._began_s)
         return time.monotonic() - since_s <= (CLUSTER_SILENT_S if is_silent else JOB_LOST_S)
+
+    def describe_loss(self, job_id: str, cause: Exception) -> JobLostError:
+        """Return the error for a job that is given up after this outage."""
+        text = f"job {job_id} could not be reached for {self.length_s:.0f} s ({cause})"
+        if not self.is_due_to_slow_nodes:
+            return JobLostError(text)
+        return JobLostError(
+            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and can "
+            "still have it. Check the load of their machines; `map-reduce ring` shows which of "
+            "them answer"
+        )
 
 
 class Blockage:

@@ -1,61 +1,49 @@
-"""Sends the calls of an executor to an open run, and completes their futures.
+"""Sends the calls of an executor to a run, and their outcomes to those who wait for them.
 
-    add ──▶ a lane for each function ──sender──▶ open run ──receiver──▶ futures, and callbacks
+    add ──▶ a queue for each function ──sender──▶ run ──receiver──▶ futures, and callbacks
 
 A future is *running* from the moment its batch is sent. Few batches are in flight, so all other
 calls can still be cancelled. A batch takes only calls that already wait, so none waits for company.
 
-The job leaves out a call that ends its worker or takes too long. Such a call has no outcome, and
-its future gets the reason from the job's bad records. If workers cannot load a function, the job
-fails after all earlier calls have ended. The calls of that function get the error, and a new run
-gets the others. Any other failure goes to all running futures, and the next batch begins a new run.
+The run leaves out a call that ends its worker or takes too long, and its future gets the reason.
+If workers cannot load a function, the run fails after all earlier calls have ended. The calls of
+that function get the error, and a new run gets the others. Any other failure goes to all running
+futures, and the next batch begins a new run.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
-import re
 import sys
 import threading
 import time
 import weakref
-from collections import Counter, deque
-from collections.abc import Callable, Hashable, Iterable
-from concurrent.futures import Future
-from itertools import groupby
-from operator import attrgetter
-from typing import Any, NamedTuple
+from collections import deque
+from collections.abc import Hashable, Iterator
+from typing import Any
 
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
-from map_reduce.client.items.open_run import ItemResults, OpenRun
-from map_reduce.client.items.pacing import BatchPacer
-from map_reduce.client.items.split_needs import ItemNeeds
-from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.client.items.context import LoopContext
+from map_reduce.client.items.needs import ItemNeeds
+from map_reduce.client.items.pacing import BatchPacer, choose_batch_s
+from map_reduce.client.items.queued_calls import CallRange
+from map_reduce.client.items.run import LoopRun
+from map_reduce.client.job_warnings import left_out_subject
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.errors import (
-    FunctionError,
-    JobCancelledError,
-    MapReduceError,
-    TaskTimeoutError,
-    UserCodeError,
-    WorkerDiedError,
-)
-from map_reduce.execution.pipeline.submitted_calls import PackedCall
-from map_reduce.jobs.scheduling.streaming import OPEN_IDLE_S_MAX
-from map_reduce.messages import BadRecord
+from map_reduce.errors import FunctionError, JobCancelledError, TaskTimeoutError, WorkerDiedError
+from map_reduce.execution.loops.submitted_calls import count_call_bytes
+from map_reduce.job import Job
+from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.messages.tally import BadRecord
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.items import unpickle
-
-log = logging.getLogger(__name__)
 
 BATCHES_PER_SLOT = 2
 """One runs, and one waits for the slot."""
 
 BATCH_S = 0.01
-"""About how long a batch of quick calls takes."""
+"""About how long a batch of quick calls takes, if each has a future."""
 
 PACERS_MAX = 256
 
@@ -63,56 +51,68 @@ TURN_S = 0.1
 """How soon the receiver notices an abort, and how often the progress bar is drawn."""
 
 
-class WorkerTraceback(Exception):
-    """The cause of a future's exception: its traceback in the worker, as text."""
+class _CallQueue:
+    """The waiting calls of one kind, each range with its number in the order of submission."""
+
+    def __init__(self) -> None:
+        self.ranges: deque[tuple[int, CallRange, ItemNeeds]] = deque()
+        self.calls = 0
 
 
-class _QueuedCall(NamedTuple):
-    number: int  # in the order of submission
-    future: Future[Any]
-    packed: PackedCall
-    needs: ItemNeeds
+class _SentCalls:
+    """A batch. ``missing``: how many of its calls lack an outcome."""
 
+    def __init__(self, ranges: list[CallRange], needs: ItemNeeds, pacer: BatchPacer) -> None:
+        self.ranges = ranges
+        self.needs = needs
+        self.pacer = pacer
+        self.count = self.missing = sum(len(one.calls) for one in ranges)
+        self.answered: list[tuple[int, int]] = []
 
-class _RunningCall(NamedTuple):
-    call: _QueuedCall
-    batch: int  # the number of its first item in the run
-    pacer: BatchPacer
+    def select(self, start: int, end: int) -> Iterator[CallRange]:
+        """Yield its calls from number ``start`` up to ``end``."""
+        offset = 0
+        for one in self.ranges:
+            if offset < end and start < offset + len(one.calls):
+                yield one.cut(max(0, start - offset), end - offset)
+            offset += len(one.calls)
+
+    def list_unanswered(self) -> list[CallRange]:
+        ranges, start = list[CallRange](), 0
+        for first, end in (*sorted(self.answered), (self.count, self.count)):
+            if start < first:
+                ranges += self.select(start, first)
+            start = end
+        return ranges
 
 
 class CallDispatcher:
     """The calls of one executor. Its two threads run from the first call until after ``close``.
 
     Args:
+        job: has the name and the options of its runs.
         calls_max: how many calls can run at a time; None: one in each slot.
     """
 
-    def __init__(
-        self,
-        runner: PipelineRunner,
-        new_run: Callable[[], OpenRun],
-        name: str,
-        calls_max: int | None,
-    ) -> None:
-        self.session = runner.session
+    def __init__(self, context: LoopContext, job: Job, calls_max: int | None) -> None:
+        self.session = context.session
         self.is_open = True
-        self._new_run = new_run
+        self._context = context
+        self._job = job
         self._calls_max = calls_max
-        self._bar = ProgressBar(name, runner.show_progress)
+        self._bar = ProgressBar(job.name, context.show_progress)
         self._threads: list[threading.Thread] = []
-        self._start_s = 0.0
-        self._slots = 1
+        self._start_s = self._busy_since_s = 0.0
+        self._slots, self._round_trip_s = 1, 0.0
 
         self._run_lock = threading.Lock()  # held until a batch that is sent counts as running
-        self._run: OpenRun | None = None
-        self._used_s = 0.0
+        self._run: LoopRun | None = None
 
         lock = threading.Lock()  # for the rest; never held while ``_run_lock`` is taken
         self._can_send, self._can_receive = threading.Condition(lock), threading.Condition(lock)
-        self._lanes: dict[Hashable, deque[_QueuedCall]] = {}
-        self._pacers: dict[Hashable, BatchPacer] = {}  # of the lanes
-        self._running: dict[int, _RunningCall] = {}  # by the numbers of their items
-        self._batches: Counter[int] = Counter()  # how many running calls each one has
+        self._queues: dict[Hashable, _CallQueue] = {}
+        self._pacers: dict[Hashable, BatchPacer] = {}  # of the queues
+        self._running: dict[int, _SentCalls] = {}  # by the numbers of their first items
         self._added = self._ended = 0
         self._is_all_sent = self._is_aborted = False
         _DISPATCHERS.add(self)
@@ -121,13 +121,17 @@ class CallDispatcher:
         if not self.is_open:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def add(self, future: Future[Any], call: PackedCall, needs: ItemNeeds, kind: str) -> None:
-        """Queue a call. Calls of one ``kind`` are expected to take about the same time."""
+    def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
+        """Queue calls. Those of one ``kind`` are expected to take about the same time."""
         with self._can_send:
             self.check_open()
-            lane = self._lanes.setdefault((needs.code.name, kind), deque())
-            lane.append(_QueuedCall(self._added, future, call, needs))
-            self._added += 1
+            if not (self._queues or self._running):
+                self._busy_since_s = time.monotonic()
+            if (queue := self._queues.get(key := (needs.code.name, kind))) is None:
+                queue = self._queues[key] = _CallQueue()
+            queue.ranges.append((self._added, calls, needs))
+            queue.calls += len(calls.calls)
+            self._added += len(calls.calls)
             if self._has_room():
                 self._can_send.notify()
             if not self._threads:
@@ -139,16 +143,16 @@ class CallDispatcher:
 
     def close(self, *, cancels: bool = False) -> None:
         """Take no more calls. ``cancels``: also drop those that are not running."""
-        dropped: list[_QueuedCall] = []
+        dropped: list[CallRange] = []
         with self._can_send:
             self.is_open = False
-            while cancels and self._lanes:
-                dropped += self._lanes.popitem()[1]
-            self._ended += len(dropped)
+            while cancels and self._queues:
+                queue = self._queues.popitem()[1]
+                dropped += (calls for _, calls, _ in queue.ranges)
+                self._ended += queue.calls
             self._can_send.notify()
-        for call in dropped:
-            call.future.cancel()
-            call.future.set_running_or_notify_cancel()  # wakes those who wait for it
+        for calls in dropped:
+            calls.recipient.cancel(calls.first, len(calls.calls))
 
     def abort(self) -> None:
         """Close, and end the running calls too."""
@@ -156,7 +160,7 @@ class CallDispatcher:
         self.close(cancels=True)
 
     def wait(self) -> None:
-        """After ``close``, wait until all futures are done and the job has ended."""
+        """After ``close``, wait until all futures are done and the run has ended."""
         try:
             with self._bar as bar:
                 for thread in self._threads:
@@ -169,65 +173,69 @@ class CallDispatcher:
             raise
 
     def _has_room(self) -> bool:
-        return len(self._batches) < (self._calls_max or BATCHES_PER_SLOT * self._slots)
+        return len(self._running) < (self._calls_max or BATCHES_PER_SLOT * self._slots)
 
     def _send_all(self) -> None:
         while True:
             with self._can_send:
                 self._can_send.wait_for(
-                    lambda: self._has_room() if self._lanes else not self.is_open
+                    lambda: self._has_room() if self._queues else not self.is_open
                 )
-                if not self._lanes:
+                if not self._queues:
                     self._is_all_sent = True
                     self._can_receive.notify()
                     return
-                calls, pacer = self._take_batch()
-            if calls:
-                self._send(calls, pacer)
-            del calls  # they can be large
+                batch = self._take_batch()
+            if batch.count:
+                self._send(batch)
+            del batch  # it can be large
 
-    def _take_batch(self) -> tuple[list[_QueuedCall], BatchPacer]:
-        """Take the oldest call, and some that follow in its lane. Call with the lock held."""
-        key, lane = min(self._lanes.items(), key=lambda pair: pair[1][0].number)
+    def _take_batch(self) -> _SentCalls:
+        """Take the oldest call, and some that follow in its queue. Call with the lock held."""
+        key, queue = min(self._queues.items(), key=lambda pair: pair[1].ranges[0][0])
         if len(self._pacers) > PACERS_MAX:
             self._pacers.clear()
         pacer = self._pacers.setdefault(key, BatchPacer())
-        share = len(lane) // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
-        size = 1 if self._calls_max else max(1, min(pacer.size(BATCH_S), share))
-        calls, needs, size_bytes = list[_QueuedCall](), lane[0].needs, 0
-        while lane and lane[0].needs == needs and len(calls) < size:
-            call = lane.popleft()
-            if not call.future.set_running_or_notify_cancel():
-                self._ended += 1
+        _, first, needs = queue.ranges[0]
+        batch_s = BATCH_S
+        if first.recipient.takes_long_batches:
+            batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
+        share = queue.calls // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
+        room = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
+        room, ranges, size_bytes = 1 if self._calls_max else room, list[CallRange](), 0
+        while room and queue.ranges and queue.ranges[0][2] == needs:
+            number, calls, _ = queue.ranges.popleft()
+            if not calls.recipient.begin():
+                queue.calls -= len(calls.calls)
+                self._ended += len(calls.calls)
                 continue
-            calls.append(call)
-            size_bytes += len(call.packed[0]) + sum(map(len, call.packed[1]))
+            if len(calls.calls) > room:
+                queue.ranges.appendleft((number + room, calls.cut(room), needs))
+                calls = calls.cut(0, room)
+            ranges.append(calls)
+            room, queue.calls = room - len(calls.calls), queue.calls - len(calls.calls)
+            size_bytes += count_call_bytes(calls.calls[0]) * len(calls.calls)
             if size_bytes > CHUNK_BYTES_TARGET:
                 break
-        if not lane:
-            del self._lanes[key]
-        return calls, pacer
+        if not queue.ranges:
+            del self._queues[key]
+        return _SentCalls(ranges, needs, pacer)
 
-    def _send(self, calls: list[_QueuedCall], pacer: BatchPacer) -> None:
+    def _send(self, batch: _SentCalls) -> None:
         try:
-            self._add_to_run(calls, pacer)
+            self._add_to_run(batch)
         except Exception as error:  # noqa: BLE001  no future may be left without an end
-            self._fail(calls, error)
+            self._fail(batch.ranges, error)
 
-    def _add_to_run(self, calls: list[_QueuedCall], pacer: BatchPacer) -> None:
+    def _add_to_run(self, batch: _SentCalls) -> None:
         self.session.check_usable()
-        self._slots = max(1, self.session.capacity()[0])
+        calls = [call for one in batch.ranges for call in one.calls]
         with self._run_lock:
-            if not self._running and time.monotonic() - self._used_s > OPEN_IDLE_S_MAX / 2:
-                self._close_run()  # its job may have ended and expired
-            run = self._run = self._run or self._new_run()
+            run = self._run = self._run or LoopRun(self.session, self._job)
             first = run.items_added
-            run.add([*enumerate((call.packed for call in calls), first)], calls[0].needs)
-            self._used_s = time.monotonic()
+            batch.pacer.note_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
             with self._can_receive:
-                for number, call in enumerate(calls, first):
-                    self._running[number] = _RunningCall(call, first, pacer)
-                self._batches[first] = len(calls)
+                self._running[first] = batch
                 self._can_receive.notify()
 
     def _receive_all(self) -> None:
@@ -240,76 +248,62 @@ class CallDispatcher:
             try:
                 if self._is_aborted:
                     raise JobCancelledError("the call was ended, because its executor was stopped")
-                for results in run.receive(TURN_S):
-                    self._complete(results)
+                self._receive(run)
             except Exception as error:  # noqa: BLE001  no future may be left without an end
-                self._give_up_run(error)
-        self._close_run()
+                self._give_up_run(run, error)
+        if run is not None and (state := run.finish()) is not None:
+            self._context.tell_end(state, {left_out_subject(run.id)})  # futures have these errors
 
-    def _give_up_run(self, error: Exception) -> None:
-        with self._run_lock:
-            self._close_run()
-            running = [*self._take_running([*self._running]).values()]
-        for (_, pacer), batch in groupby(running, attrgetter("batch", "pacer")):
-            calls = [one.call for one in batch]
-            is_other_code = calls[0].needs.code is not running[0].call.needs.code
-            if isinstance(error, FunctionError) and is_other_code:
-                self._send(calls, pacer)
-            else:
-                self._fail(calls, error)
-
-    def _complete(self, results: ItemResults) -> None:
-        with self._run_lock:  # the sender may not have noted these calls yet
-            self._used_s = time.monotonic()
-            self._running[results.first].pacer.note_results(results)
-            calls = self._take_running(range(results.first, results.end))
-        for number, data, traceback in results.values:
-            _set_outcome(calls.pop(number).call.future, data, traceback)
-            self._ended += 1
-        for number, running in calls.items():
-            self._fail([running.call], _describe_left_out(number, results.left_out))
-
-    def _take_running(self, numbers: Iterable[int]) -> dict[int, _RunningCall]:
+    def _receive(self, run: LoopRun) -> None:
+        arrived = run.receive(TURN_S)
         with self._can_send:
-            calls = {number: self._running.pop(number) for number in numbers}
-            self._batches -= Counter(call.batch for call in calls.values())
+            self._slots, self._round_trip_s = run.latest.slots, run.latest.round_trip_s
+            if self._has_room():
+                self._can_send.notify()
+        for outcomes in arrived:
+            self._complete(outcomes, run.unpickle(outcomes))
+
+    def _give_up_run(self, run: LoopRun, error: Exception) -> None:
+        with self._run_lock, self._can_send:
+            run.close()
+            self._run, batches, self._running = None, [*self._running.values()], {}
             self._can_send.notify()
-        return calls
+        for batch in batches:
+            if isinstance(error, FunctionError) and batch.needs.code is not batches[0].needs.code:
+                self._send(_SentCalls(batch.list_unanswered(), batch.needs, batch.pacer))
+            else:
+                self._fail(batch.list_unanswered(), error)
 
-    def _fail(self, calls: Iterable[_QueuedCall], error: BaseException) -> None:
-        for call in calls:
-            call.future.set_exception(error)
-            self._ended += 1
+    def _complete(self, outcomes: ItemOutcomes, values: list[Any]) -> None:
+        with self._run_lock, self._can_send:  # the sender may not have noted these calls yet
+            first = max(first for first in self._running if first <= outcomes.first)
+            batch = self._running[first]
+            batch.pacer.note_outcomes(outcomes)
+            batch.answered.append(span := (outcomes.first - first, outcomes.end - first))
+            batch.missing -= outcomes.end - outcomes.first
+            if not batch.missing:
+                del self._running[first]
+                self._can_send.notify()
+        for place, number in enumerate(outcomes.left_out):
+            bad = outcomes.bad[place] if place < len(outcomes.bad) else None
+            values.insert(number - outcomes.first, _describe_left_out(bad))
+        taken = 0
+        for calls in batch.select(*span):
+            calls.recipient.take(calls.first, values[taken : taken + len(calls.calls)])
+            taken += len(calls.calls)
+        self._ended += taken
 
-    def _close_run(self) -> None:
-        run, self._run = self._run, None
-        try:
-            if run is not None:
-                run.close()
-        except MapReduceError as error:  # all futures have their outcomes without it
-            log.info("the job of an executor has not ended in order: %s", error)
-
-
-def _set_outcome(future: Future[Any], data: bytes, traceback: str) -> None:
-    try:
-        value, is_error = unpickle(data), bool(traceback)
-    except Exception as error:  # noqa: BLE001  a user's class can raise anything
-        value = UserCodeError(f"the outcome of the call cannot be unpickled here: {error!r}")
-        value.__cause__, is_error = error, True
-    if traceback:
-        object.__setattr__(value, "__cause__", WorkerTraceback(f"\n{traceback.rstrip()}"))
-    if is_error:
-        future.set_exception(value)
-    else:
-        future.set_result(value)
+    def _fail(self, ranges: list[CallRange], error: BaseException) -> None:
+        for calls in ranges:
+            calls.fail(error)
+            self._ended += len(calls.calls)
 
 
-def _describe_left_out(number: int, left_out: Iterable[BadRecord]) -> UserCodeError:
-    for bad in left_out:
-        if re.match(rf"item {number}\b", bad.where):
-            kind = TaskTimeoutError if bad.kind == TaskTimeoutError.__name__ else WorkerDiedError
-            return kind(f"the call has failed: {bad.error}")
-    return WorkerDiedError("the call has ended its worker process, or has taken too long")
+def _describe_left_out(bad: BadRecord | None) -> Exception:
+    if bad is None:
+        return WorkerDiedError("the call has ended its worker process, or has taken too long")
+    kind = TaskTimeoutError if bad.kind == TaskTimeoutError.__name__ else WorkerDiedError
+    return kind(f"the call has failed: {bad.error}")
 
 
 def finish_executors(session: Session | None = None, *, aborts: bool = False) -> None:

@@ -1,43 +1,43 @@
-"""Implements ``server.executor``: a ``concurrent.futures.Executor`` on an open run.
+"""Implements ``server.executor``: a ``concurrent.futures.Executor`` on borrowed workers.
 
 ``submit`` pickles a call (``packing.py``), and ``dispatch.py`` sends it and completes its future.
-The job is a pipeline of one step, which runs calls (``execution/pipeline/submitted_calls.py``).
+Each call is an item of a loop whose function makes calls (``execution/loops/submitted_calls.py``).
 """
 
 from __future__ import annotations
 
 import concurrent.futures
-import contextlib
 import threading
+import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
+from itertools import chain, islice, repeat
 from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.items.chunking import keeps_its_items
+from map_reduce.client.items.code import pickle_code
+from map_reduce.client.items.context import LoopContext, without_time_limit
 from map_reduce.client.items.dispatch import CallDispatcher
-from map_reduce.client.items.mapping import without_time_limit
-from map_reduce.client.items.open_run import OpenRun
-from map_reduce.client.items.packing import CallPacker, Definitions
-from map_reduce.client.items.split_needs import CodeBytes
-from map_reduce.client.job_warnings import left_out_subject
-from map_reduce.client.pipeline import collection
-from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.client.submission import describe_imports, find_held_secrets
-from map_reduce.errors import ClusterError, ConfigError, FunctionError, MapReduceError
-from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.program import PipelineProgram
-from map_reduce.execution.pipeline.submitted_calls import run_call
+from map_reduce.client.items.needs import CodeBytes
+from map_reduce.client.items.packing import CallPacker, Definitions, SharedFunction
+from map_reduce.client.items.queued_calls import CallRange, FutureRecipient, MapRecipient
+from map_reduce.errors import ConfigError, FunctionError, MapReduceError
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, run_call
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options
+from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.modules import UsedModules
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+RANGE_CALLS = 4096
+"""The items of a collection are queued so many at a time."""
 
 _REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max", "on_bad_record")
 
@@ -58,11 +58,10 @@ class ClusterExecutor(concurrent.futures.Executor):
     """Runs calls on all workers. Get one from :meth:`ServerInterface.executor`."""
 
     def __init__(
-        self, runner: PipelineRunner, options: Options, name: str, calls_max: int | None = None
+        self, context: LoopContext, options: Options, name: str, calls_max: int | None = None
     ) -> None:
-        job = _CallJob(runner, options, name)
-        self._packer = CallPacker(job.pickle_code)
-        self._dispatcher = CallDispatcher(runner, partial(OpenRun, job.start), name, calls_max)
+        self._packer = CallPacker(partial(_pickle_definitions, context.session, name, options))
+        self._dispatcher = CallDispatcher(context, _create_job({}, name, options), calls_max)
         weakref.finalize(self, _close_in_a_thread, self._dispatcher).atexit = False
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -78,8 +77,52 @@ class ClusterExecutor(concurrent.futures.Executor):
         except MapReduceError as error:
             future.set_exception(error)
         else:
-            self._dispatcher.add(future, call, needs, _kind_of(fn))
+            self._dispatcher.add(CallRange(FutureRecipient(future), 0, [call]), needs, _kind_of(fn))
         return future
+
+    def map(
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        **later_keywords: Any,
+    ) -> Iterator[T]:
+        """Schedule a call for all items at once, and return their results in order.
+
+        Calls travel in batches by their speed, so ``chunksize`` is not needed.
+        """
+        if later_keywords:
+            return super().map(fn, *iterables, timeout=timeout, **later_keywords)
+        deadline_s = None if timeout is None else time.monotonic() + timeout
+        results, rows = MapRecipient(), zip(*iterables, strict=False)
+        at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
+        function: SharedFunction | None = None
+        while some := [*islice(rows, at_a_time)]:
+            self._dispatcher.check_open()
+            try:
+                function = function or self._packer.pack_function(fn)
+            except MapReduceError as error:
+                results.take(0, [error])
+                results.count = 1
+                break
+            self._queue_calls(function, some, results)
+        return results.results(deadline_s)
+
+    def _queue_calls(
+        self, function: SharedFunction, rows: Sequence[tuple[Any, ...]], results: MapRecipient
+    ) -> None:
+        first, kind = results.count, _kind_of(function.function)
+        results.count += len(rows)
+        is_plain = PLAIN_TYPES.issuperset(map(type, chain.from_iterable(rows)))
+        for number, row in enumerate(rows[:1] if is_plain else rows, first):
+            try:
+                call, needs = self._packer.pack_arguments(function, row)
+            except MapReduceError as error:
+                results.take(number, [error])
+            else:
+                calls = [*zip(repeat(call[0]), rows)] if is_plain else [call]
+                self._dispatcher.add(CallRange(results, number, calls), needs, kind)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Take no more calls. The job ends after the last one, or at Ctrl-C during the wait."""
@@ -93,44 +136,20 @@ class ClusterExecutor(concurrent.futures.Executor):
         self.shutdown()
 
 
-class _CallJob:
-    """Starts the job of an executor, and pickles functions for its batches."""
+def _create_job(definitions: Definitions, name: str, options: Options) -> Job:
+    loop = LoopFunction(partial(run_call, definitions), StepLabel(1, "submit()"))
+    return Job(loop, loop, None, name, options)
 
-    def __init__(self, runner: PipelineRunner, options: Options, name: str) -> None:
-        self._session = runner.session
-        self._options = options
-        self._name = name
-        self._empty = collection.read(runner, ItemInput((), keyed=False, length=None), options)
 
-    def start(self) -> PipelineHandle[Any]:
-        handle = self._pipeline({})._start_for_loop(self._name, is_open=True)
-        handle._told.add(left_out_subject(handle.id))  # the futures of such calls have errors
-        return handle
-
-    def pickle_code(self, definitions: Definitions, function: object) -> CodeBytes:
-        session, used = self._session, UsedModules()
-        program = PipelineProgram(self._pipeline(definitions)._plan("", plan.StoreItems()).plan)
-        job = Job(program, program, None, self._name, self._options)
-        try:
-            data = pickle_functions(job, private=session.is_private, used=used)
-        except FunctionError:
-            _name_unpicklable(definitions)
-            raise
-        if used.installed and not session.is_embedded:
-            from map_reduce.client import needed_modules, package_check
-
-            with contextlib.suppress(ClusterError):  # the job's start waits for that, or reports it
-                session.recent_members()
-            policy = self._options.on_package_mismatch
-            if policy != "ignore":  # other definitions are arguments, which may never be called
-                needs = needed_modules.list_for_function(function, used)
-                package_check.require_modules(session, needs)
-            package_check.check_packages(session, used.installed, policy)
-        secrets = find_held_secrets(data, session.is_private)
-        return CodeBytes(data, describe_imports(session, data), secrets)
-
-    def _pipeline(self, definitions: Definitions) -> collection.Pipeline[Any]:
-        return self._empty._apply("submit()", plan.MapItems(partial(run_call, definitions)))
+def _pickle_definitions(
+    session: Session, name: str, options: Options, definitions: Definitions, function: object
+) -> CodeBytes:
+    """``function`` is checked for packages; the others are arguments, which may never be called."""
+    try:
+        return pickle_code(session, _create_job(definitions, name, options), function)[0]
+    except FunctionError:
+        _name_unpicklable(definitions)
+        raise
 
 
 def _name_unpicklable(definitions: Definitions) -> None:

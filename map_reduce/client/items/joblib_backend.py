@@ -8,8 +8,8 @@ from typing import Any
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase
 
+from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.executor import ClusterExecutor
-from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError
 from map_reduce.job import Options
 
@@ -23,10 +23,9 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
     default_n_jobs = -1
     supports_retrieve_callback = True
 
-    def __init__(self, runner: PipelineRunner, options: Options, **keywords: Any) -> None:
+    def __init__(self, context: LoopContext, options: Options, **keywords: Any) -> None:
         super().__init__(**keywords)
-        runner.show_progress = False  # only joblib knows how many calls will come
-        self._runner = runner
+        self._context = context._replace(show_progress=False)  # only joblib knows the total
         self._options = options
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -34,14 +33,14 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
             raise ConfigError("n_jobs is 0; it is a number of calls at a time, or -1 for all slots")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        self._runner.session.check_usable()
-        slots = self._runner.session.capacity()[0]
+        self._context.session.check_usable()
+        slots = self._context.session.capacity()[0]
         return max(2, slots + 1 + (n_jobs or -1))  # with 1, joblib would call in this process
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
         """Hand over to a backend for this ``Parallel`` alone, since several can run at a time."""
         own = _BackendOfParallel(
-            runner=self._runner, options=self._options, nesting_level=self.nesting_level
+            context=self._context, options=self._options, nesting_level=self.nesting_level
         )
         raise FallbackToBackend(own)
 
@@ -51,7 +50,7 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
 
     def _new_executor(self) -> ClusterExecutor:
         """It starts nothing before its first call."""
-        return ClusterExecutor(self._runner, self._options, "joblib", self._calls_max)
+        return ClusterExecutor(self._context, self._options, "joblib", self._calls_max)
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
         self.parallel = parallel

@@ -1,15 +1,37 @@
-"""Decides how many items an open run gets at a time."""
+"""Decides how many items a batch of a loop has."""
 
 from __future__ import annotations
 
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
-from map_reduce.client.items.open_run import ItemResults
+from map_reduce.loops.ledger import ItemOutcomes
 
-GROWTH = 4
+BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.02, 0.25, 0.05
+
+GROWTH = 8
 """A batch has at most so many times the items of the largest one that has ended."""
 
-WEIGHT = 0.5
-"""The weight of the latest batch in the expected time and size of an item."""
+ITEMS_MAX = 1 << 17
+"""The numbers of all items that a batch leaves out must fit into a message."""
+
+MEMORY = 0.5
+"""The weight of all earlier batches beside the latest one."""
+
+
+def choose_batch_s(elapsed_s: float) -> float:
+    """Return how long a batch should take: a share of the loop's time so far, within bounds."""
+    return min(max(BATCH_S_MIN, BATCH_SHARE * elapsed_s), BATCH_S_MAX)
+
+
+class _Mean:
+    """An amount for each item, mostly of the latest batches."""
+
+    def __init__(self) -> None:
+        self.value = self._amount = self._items = 0.0
+
+    def add(self, amount: float, items: int) -> None:
+        self._amount = MEMORY * self._amount + amount
+        self._items = MEMORY * self._items + items
+        self.value = self._amount / self._items
 
 
 class BatchPacer:
@@ -18,28 +40,27 @@ class BatchPacer:
 
     def __init__(self) -> None:
         self._items_max = 1
-        self._work_s = 0.0
-        self._read_s = 0.0
-        self._item_bytes = 0.0
-        self._result_bytes = 0.0
+        self._work_s, self._read_s = _Mean(), _Mean()
+        self._item_bytes, self._result_bytes = _Mean(), _Mean()
+
+    @property
+    def item_s(self) -> float:
+        """The expected time of an item in its worker; 0 if it is unknown."""
+        return self._work_s.value
 
     def size(self, batch_s: float) -> int:
         """Return how many items make a batch that takes about so long."""
-        in_time = batch_s / max(self._work_s, self._read_s, 1e-9)
-        fitting = CHUNK_BYTES_TARGET / max(self._item_bytes, self._result_bytes, 1.0)
-        return max(1, int(min(self._items_max, in_time, fitting)))
+        in_time = batch_s / max(self._work_s.value, self._read_s.value, 1e-9)
+        fitting = CHUNK_BYTES_TARGET / max(self._item_bytes.value, self._result_bytes.value, 1.0)
+        return max(1, int(min(self._items_max, in_time, fitting, ITEMS_MAX)))
 
     def note_sent(self, items: int, size_bytes: int, read_s: float = 0.0) -> None:
         """Note a batch, and how long it took to get its items."""
-        self._read_s = _blend(self._read_s, read_s / items)
-        self._item_bytes = _blend(self._item_bytes, size_bytes / items)
+        self._read_s.add(read_s, items)
+        self._item_bytes.add(size_bytes, items)
 
-    def note_results(self, results: ItemResults) -> None:
-        items = results.end - results.first
+    def note_outcomes(self, outcomes: ItemOutcomes) -> None:
+        items = outcomes.end - outcomes.first
         self._items_max = max(self._items_max, GROWTH * items)
-        self._work_s = _blend(self._work_s, results.wall_s / items)
-        self._result_bytes = _blend(self._result_bytes, results.size_bytes / items)
-
-
-def _blend(expected: float, latest: float) -> float:
-    return expected + WEIGHT * (latest - expected) if expected else latest
+        self._work_s.add(outcomes.wall_s, items)
+        self._result_bytes.add(len(outcomes.results), items)

@@ -1,7 +1,8 @@
 """Pickles the calls of an executor, without the parts that many calls share.
 
     function, arguments ─┬─ the user's functions, classes and modules ─▶ definitions: a code bundle
-                         ├─ the memory of large arrays ────────────────▶ a block each
+                         ├─ the memory of large arrays ────────────────▶ a file each
+                         ├─ a large function, such as a ``partial`` ─────▶ a file
                          └─ all else, also the variables of closures ──▶ the call's own pickle
 
 A worker process loads a single code bundle. So each function has a bundle and processes of its own.
@@ -17,11 +18,18 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
-from map_reduce.client.items.split_needs import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.client.items.needs import CodeBytes, ItemNeeds, SharedBytes
 from map_reduce.errors import InputTypeError
-from map_reduce.execution.pipeline.submitted_calls import PackedCall, find_definition
+from map_reduce.execution.loops.submitted_calls import (
+    PLAIN_TYPES,
+    Buffers,
+    PackedCall,
+    PackedFunction,
+    find_definition,
+)
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.ownership import MAIN_NAMES
 from map_reduce.pickling.pickler import DeferredCall
@@ -30,6 +38,9 @@ from map_reduce.util.bytecode import global_names
 
 SHARED_BYTES_MIN = 1 << 20
 """A smaller array travels with each call."""
+
+FUNCTION_BYTES_MAX = 4 << 10
+"""A larger pickle of a function is kept and sent once for all calls that have an equal one."""
 
 SHARED_PER_CALL_MAX = 64
 """Each takes a file descriptor in the worker."""
@@ -43,6 +54,20 @@ BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
 Definitions = Mapping[Hashable, Any]
 """Functions, classes and modules, by tokens that are made of their ``id``. Under the name of an
 installed package are some of its modules."""
+
+
+class SharedFunction(NamedTuple):
+    """The function of many calls, as it was when it was packed.
+
+    Attributes:
+        parts: the objects in it that can change, by their ``id``.
+    """
+
+    function: Any
+    packed: PackedFunction
+    definitions: Definitions
+    shared: tuple[SharedBytes, ...]
+    parts: Mapping[int, Any]
 
 
 class CallPacker:
@@ -63,24 +88,69 @@ class CallPacker:
 
     def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
         """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
-        try:
-            data, pickler = _dump(call)
-        except MemoryError:
-            raise
-        except Exception as error:  # a user's __reduce__ can raise anything
-            raise InputTypeError(_explain(call, error)) from error
-        buffers: list[bytes | str] = []
+        (head, tail), pickler = _dump_or_explain(call, call[0], call[1:])
         shared: dict[SharedBytes, None] = {}
         with self._lock:
-            for buffer in pickler.buffers:
-                if buffer.nbytes < SHARED_BYTES_MIN or len(shared) == SHARED_PER_CALL_MAX:
-                    buffers.append(bytes(buffer))
-                else:
-                    shared[block := self._share(buffer)] = None
-                    buffers.append(block.name)
-            self._latest = tuple(shared) or self._latest
-            code = self._find_bundle(pickler.definitions, call[0]).code
-        return (data, buffers), ItemNeeds(code, tuple(shared))
+            source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
+            function: PackedFunction = source, [], False
+            arguments = [tail, self._keep_buffers(pickler, shared), True]
+            return (function, arguments), self._find_needs(pickler.definitions, call[0], shared)
+
+    def pack_function(self, function: Any) -> SharedFunction:
+        """Return a function for many calls. Raises InputTypeError."""
+        (data,), pickler = _dump_or_explain((function, (), {}), function)
+        shared: dict[SharedBytes, None] = {}
+        with self._lock:
+            source, buffers = (
+                self._keep_function(data, 0, shared),
+                self._keep_buffers(pickler, shared),
+            )
+        is_reusable = _has_no_state(function)
+        parts = {} if is_reusable else _list_changeable(pickler)
+        packed = source, buffers, is_reusable
+        return SharedFunction(function, packed, pickler.definitions, tuple(shared), parts)
+
+    def pack_arguments(
+        self, function: SharedFunction, arguments: tuple[Any, ...]
+    ) -> tuple[PackedCall, ItemNeeds]:
+        """Return a call of a shared function. Raises as :meth:`pack`."""
+        call: tuple[Any, ...] = function.function, arguments, {}
+        shared = dict.fromkeys(function.shared)
+        if PLAIN_TYPES.issuperset(map(type, arguments)):
+            with self._lock:
+                needs = self._find_needs(function.definitions, call[0], shared)
+            return (function.packed, arguments), needs
+        (data,), pickler = _dump_or_explain(call, call[1:])
+        if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
+            return self.pack(call)  # the function and its arguments must go on sharing an object
+        with self._lock:
+            packed = [data, self._keep_buffers(pickler, shared), False]
+            definitions = {**function.definitions, **pickler.definitions}
+            return (function.packed, packed), self._find_needs(definitions, call[0], shared)
+
+    def _keep_function(
+        self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]
+    ) -> bytes | str:
+        if len(data) <= bytes_max:
+            return data
+        shared[kept := self._share(memoryview(data))] = None
+        return kept.name
+
+    def _keep_buffers(self, pickler: _CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
+        buffers: Buffers = []
+        for buffer in pickler.buffers:
+            if buffer.nbytes < SHARED_BYTES_MIN or len(shared) >= SHARED_PER_CALL_MAX:
+                buffers.append(bytes(buffer))
+            else:
+                shared[kept := self._share(buffer)] = None
+                buffers.append(kept.name)
+        return buffers
+
+    def _find_needs(
+        self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
+    ) -> ItemNeeds:
+        self._latest = tuple(shared) or self._latest
+        return ItemNeeds(self._find_bundle(definitions, function).code, tuple(shared))
 
     def _share(self, buffer: memoryview) -> SharedBytes:
         key = buffer.nbytes, bytes(buffer[:: buffer.nbytes // SAMPLED_BYTES + 1])
@@ -183,11 +253,45 @@ def _is_defined_by_script(value: Any) -> bool:
     return vars(sys.modules["__main__"]).get(getattr(value, "__qualname__", "")) is value
 
 
-def _dump(value: Any) -> tuple[bytes, _CallPickler]:
+def _has_no_state(function: Any) -> bool:
+    """Whether no call can change this function for later ones, other than through globals."""
+    if type(function) is partial:
+        bound = (*function.args, *function.keywords.values())
+        return PLAIN_TYPES.issuperset(map(type, bound)) and _has_no_state(function.func)
+    if type(function) is types.FunctionType and not _is_defined_by_script(function):
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        return not function.__closure__ and PLAIN_TYPES.issuperset(map(type, defaults))
+    if type(function) is types.BuiltinFunctionType:
+        return isinstance(function.__self__, types.ModuleType)
+    return isinstance(function, type) or _is_defined_by_script(function)
+
+
+def _list_changeable(pickler: _CallPickler) -> dict[int, Any]:
+    """Return the objects that were pickled by value and can change, by their ``id``."""
+    constant = str, bytes, tuple, type, types.FunctionType, types.BuiltinFunctionType
+    memo = pickler.memo.copy()
+    return {id_: value for id_, (_, value) in memo.items() if not isinstance(value, constant)}
+
+
+def _dump(*values: Any) -> tuple[list[bytes], _CallPickler]:
+    """Return a pickle of each value. Each can refer to the objects of the earlier ones."""
     with io.BytesIO() as file:
-        pickler = _CallPickler(file)
-        pickler.dump(value)
-        return file.getvalue(), pickler
+        pickler, pickles = _CallPickler(file), []
+        for value in values:
+            pickler.dump(value)
+            pickles.append(file.getvalue())
+            file.seek(0)
+            file.truncate()
+        return pickles, pickler
+
+
+def _dump_or_explain(call: tuple[Any, ...], *values: Any) -> tuple[list[bytes], _CallPickler]:
+    try:
+        return _dump(*values)
+    except MemoryError:
+        raise
+    except Exception as error:  # a user's __reduce__ can raise anything
+        raise InputTypeError(_explain(call, error)) from error
 
 
 def _explain(call: tuple[Any, ...], error: Exception) -> str:
@@ -198,7 +302,7 @@ def _explain(call: tuple[Any, ...], error: Exception) -> str:
     parts |= {f"argument {number}": value for number, value in enumerate(arguments, 1)}
     parts |= {f"the argument {name!r}": value for name, value in keywords.items()}
     for where, part in parts.items():
-        if (sentence := find_unpicklable(part, lambda value: _dump(value)[0])) is not None:
+        if (sentence := find_unpicklable(part, lambda value: _dump(value)[0][0])) is not None:
             advice = advice_for_item(sentence).replace("what map", "what the function")
             return f"{where} of the call cannot be sent to workers: {sentence} {advice}"
     return f"the call cannot be pickled: {error}"

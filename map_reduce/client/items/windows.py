@@ -1,7 +1,8 @@
 """Runs ``server.map`` as successive jobs, each on a *window* of the items.
 
-A cache, limits for calls and a share of bad records need a job that knows its input from the start.
-A list of usual size is one window. Other inputs get a small one first, and then ever larger ones.
+The cache and ``dedupe`` need a job that knows its input from the start. So do limits for calls on
+an engine, where no message reaches a running attempt. A list of usual size is one window.
+Other inputs get a small one first, and then ever larger ones.
 
 All items are cut into the chunks that the cache knows (``inputs/stable/item_parts.py``), and a
 window is some of these. So the numbers of items and the keys of the cache do not depend on where
@@ -12,18 +13,22 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from functools import partial
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from map_reduce.calls import CallPolicy
 from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.item_parts import stable_chunks
+from map_reduce.client.pipeline import collection
 from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.errors import BadRecordsError
+from map_reduce.errors import BadRecordsError, ConfigError
 from map_reduce.execution.calls.used_answers import UsedAnswers
 from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
@@ -38,6 +43,54 @@ BYTES_MAX = 128 << 20
 
 READ_S_MIN, READ_S_MAX = 0.5, 10.0
 """A slow input is read for as long as the run has taken so far, within these bounds."""
+
+
+class MapStep(NamedTuple):
+    """The only step of the jobs. ``limits`` are its keywords, which have given the ``policy``."""
+
+    name: str
+    function: Callable[..., Any]
+    limits: Mapping[str, Any]
+    policy: CallPolicy | None
+
+
+def map_in_windows(
+    runner: PipelineRunner,
+    step: MapStep,
+    iterables: Sequence[Iterable[Any]],
+    length: int | None,
+    options: Options,
+    ordered: bool,
+) -> Iterator[Any]:
+    """Check the step at once, and return the results."""
+    name, function, limits, policy = step
+
+    def build(data: ItemInput, options: Options, calls_spent: int = 0) -> collection.Pipeline[Any]:
+        mapped = collection.read(runner, data, options).map(function, **limits)
+        last: Any = replace(mapped._step, name=name)
+        if calls_spent:
+            spent = replace(last.operation.policy, calls_spent=calls_spent)
+            last = replace(last, operation=replace(last.operation, policy=spent))
+        return collection.Pipeline(runner, last, options)
+
+    def start(data: ItemInput, options: Options, calls_spent: int) -> PipelineHandle[Any]:
+        return build(data, options, calls_spent)._start_for_loop(name)
+
+    build(ItemInput((), keyed=False, length=length), options)
+    # Only the cache lets a job know the answers of an earlier one.
+    is_one_job = bool(policy and policy.dedupe and not options.cache)
+    if is_one_job and not any(isinstance(iterable, Sized) for iterable in iterables):
+        raise ConfigError(
+            f"{name}: dedupe=True needs all items at once, and these have no length; pass "
+            "list(items), or options=Options(cache=True)"
+        )
+    rate_per_s = policy.rate_per_s if policy else 0.0
+    loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
+    new_bar = partial(WindowBar, name, runner.show_progress, length)
+    # The cache knows calls by their items, and other results by their chunks. A longer list
+    # changes its last chunk, so chunks are as short as they can be.
+    chunk_items = runner.session.cluster.items_per_chunk if policy else 1
+    return loop.results(iterables, chunk_items, new_bar, ordered)
 
 
 class WindowBar(ProgressBar):

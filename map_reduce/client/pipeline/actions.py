@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
+from map_reduce.client.iteration import while_open
 from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.pipeline import explain, placing, steps
 from map_reduce.client.pipeline.arguments import (
@@ -113,7 +114,7 @@ class Actions(Generic[T_co]):
         Args:
             ordered: if false, items come as soon as they are ready.
         """
-        return self._runner.while_open(self._loop(ordered))
+        return while_open(self._runner.session, self._loop(ordered))
 
     def _loop(self, ordered: bool) -> Iterator[T_co]:
         handle = self._start_for_loop()

@@ -8,16 +8,19 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
 from map_reduce import maps
 from map_reduce.calls import CallPolicy, choose_policy, is_async
 from map_reduce.errors import ConfigError, FunctionError, shortened, shown
-from map_reduce.execution.pipeline.plan import ItemKey
-from map_reduce.job import Options
+from map_reduce.job import Options, check_options
 from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.plan import ItemKey
 
 NAME_CHARACTERS_MAX = 40
 
@@ -112,6 +115,27 @@ def check_count(method: str, count: Any, least: int = 0) -> int:
     if not hasattr(count, "__index__") or isinstance(count, bool) or count < least:
         raise ConfigError(f"{method} needs a whole number, at least {least}, not {shown(count)}")
     return operator.index(count)
+
+
+def check_pipeline_options(options: Options | None) -> Options:
+    """Return the options of a pipeline or a loop. Raises ConfigError."""
+    options = Options() if options is None else check_options(options)
+    for limit in ("concurrency", "rate", "retry", "calls_max"):
+        if (value := getattr(options, limit)) is not None:
+            raise ConfigError(
+                f"in a pipeline, {limit} belongs to the step that makes the calls; leave it out of "
+                f"the options, and write .map(function, {limit}={shown(value)})"
+            )
+    return options
+
+
+def warn_of_unused_version(step: str, policy: CallPolicy) -> None:
+    """Warn if a step has a version, in a run without the cache."""
+    if policy.version is not None:
+        warn(
+            f"{step} has a version, but the cache is off, so each run makes all its calls again. "
+            "To keep the results, pass options=Options(cache=True)"
+        )
 
 
 def merge_options(one: Options, other: Options) -> Options:

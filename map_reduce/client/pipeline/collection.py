@@ -25,6 +25,7 @@ from map_reduce.client.pipeline.arguments import (
     check_count,
     check_function,
     check_key,
+    check_pipeline_options,
     choose_step_policy,
     find_user_line,
     merge_options,
@@ -35,7 +36,7 @@ from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_t
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown, with_article
 from map_reduce.execution.pipeline import plan
-from map_reduce.job import Options, check_combiner, check_options
+from map_reduce.job import Options, check_combiner
 
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
@@ -70,13 +71,7 @@ LIST_ITEMS, FRAME_ROWS = 1000, 10_000
 
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
     """Return the pipeline of an input; see :meth:`ServerInterface.read`."""
-    options = Options() if options is None else check_options(options)
-    for limit in ("concurrency", "rate", "retry", "calls_max"):
-        if (value := getattr(options, limit)) is not None:
-            raise ConfigError(
-                f"in a pipeline, {limit} belongs to the step that makes the calls; leave it out of "
-                f"the options, and write .map(function, {limit}={shown(value)})"
-            )
+    options = check_pipeline_options(options)
     if isinstance(data, Pipeline):
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
     if isinstance(data, list | tuple) and data and isinstance(data[0], Pipeline):

@@ -239,6 +239,13 @@ def _take_places(step: Any, seeder: Seeder | None, concats: int) -> Step:
     return replace(step, key=PlacedKey(step.key, seeder))  # type: ignore[no-any-return]
 
 
+def create_first_seeder(seed: int, name: str) -> Seeder:
+    """Return the seeder that a step of this name has if it follows ``read``."""
+    read = steps.ReadStep("", "", (), ())
+    step = Step(name, "", (read,))
+    return Seeder(seed, _name_steps([read, step])[step])
+
+
 def _name_steps(ordered: list[Step]) -> dict[Step, str]:
     """Give each step a name of its own. As far as possible, it depends only on the steps before it,
     so that a step draws the same numbers for every action."""

@@ -7,8 +7,8 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.recognition import list_inferred_types
 from map_reduce.client.job_control import JobControl
+from map_reduce.client.pipeline.arguments import warn_of_unused_version
 from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import Planned
@@ -24,13 +25,8 @@ from map_reduce.client.pipeline.recognition import recognise_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import (
-    ClusterError,
     FunctionError,
-    JobError,
-    JobLostError,
-    UserCodeError,
     shortened,
-    without_stop_iteration,
 )
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
@@ -39,12 +35,9 @@ from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.redaction import redact_links
-from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.staging import Staging
-
-T = TypeVar("T")
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
 """The fields of a plan's parts that hold functions of the user."""
@@ -129,23 +122,6 @@ class PipelineRunner:
         """Cancel and delete a job when this script ends, also on a cluster."""
         handle._outlives = False
         self._release_at_end(handle)
-
-    def while_open(self, results: Iterator[T]) -> Iterator[T]:
-        """Yield the results of a run that ends with the server, and say so if it has."""
-        try:
-            yield from results
-        except (JobError, ClusterError):
-            if not self.session.is_closed:
-                raise
-            raise JobLostError(
-                "the ServerInterface was closed before this loop had all its results. Put the loop "
-                "inside the `with` block, or call list() on the results there"
-            ) from None
-        except RuntimeError as error:
-            cause = error.__cause__
-            if not (isinstance(cause, UserCodeError) and isinstance(cause, StopIteration)):
-                raise
-            raise without_stop_iteration(cause) from cause.original
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
@@ -251,11 +227,8 @@ def name_plan(plan: PipelinePlan, source_name: str) -> str:
 
 def _warn_of_unused_versions(plan: PipelinePlan) -> None:
     for stage in plan.stages:
-        if stage.call is not None and stage.call.policy.version is not None:
-            warn(
-                f"{stage.call.label.text} has a version, but the cache is off, so each run makes "
-                "all its calls again. To keep the results, pass options=Options(cache=True)"
-            )
+        if stage.call is not None:
+            warn_of_unused_version(stage.call.label.text, stage.call.policy)
 
 
 def _shown_source(name: str) -> str:

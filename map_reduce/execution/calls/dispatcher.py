@@ -1,11 +1,4 @@
-"""Makes the calls of one attempt, on the event loop.
-
-    records ──▶ admitted ──▶ waiting for the rate ──▶ in flight ──▶ an outcome, and a journal's row
-                                    ▲                     │
-                                    └─── backing off ◀────┘
-
-A record counts against the allowance until it has an outcome. So if a service fails, its records
-wait, and no further ones are begun.
+"""Makes the calls of one map attempt, on the event loop (``caller.py``).
 
 If the attempt is preempted, no further record is admitted ahead of the map loop. When that has
 caught up, the rest is given back as in any attempt (``work_stealing.py``).
@@ -13,29 +6,22 @@ caught up, the rest is given back as in any attempt (``work_stealing.py``).
 
 from __future__ import annotations
 
-import asyncio
-import itertools
 import math
 import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from map_reduce.counters import serve_call
-from map_reduce.execution.calls.backoff import choose_wait_s
+from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, Caller
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
-from map_reduce.execution.calls.pacing import CHECK_S, Pacer
-from map_reduce.execution.calls.printing import collect_printed
+from map_reduce.execution.calls.pacing import Pacer
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.calls import Allowance
 
 JOURNAL_BYTES_MAX = 16 << 20
-
-RECORDS_PER_ROUND = 100
-"""After so many admissions, the calls get their turn on the event loop."""
 
 SETTLE_S_MAX = 2.0
 """How long an attempt that fails waits for its other calls, so that their results are kept."""
@@ -57,8 +43,8 @@ class DispatchRules(NamedTuple):
     stops_at_error: bool
 
 
-class Dispatcher:
-    """Admits records and calls their function. Only :meth:`status` is for other threads."""
+class Dispatcher(Caller):
+    """Admits the records of a split in their order, and journals their outcomes."""
 
     def __init__(
         self,
@@ -70,46 +56,23 @@ class Dispatcher:
         journal: JournalWriter,
         buffer: ReorderBuffer,
     ) -> None:
-        self.beats = 0
-        self._managed = managed
+        super().__init__(managed, rules.allowance, rules.timeout_s, tracker, invoker, pacer)
         self._rules = rules
-        self._tracker = tracker
-        self._invoker = invoker
-        self._pacer = pacer
         self._journal = journal
         self._buffer = buffer
-        self._allowance = rules.allowance, time.monotonic()
-        self._admitted: set[asyncio.Task[None]] = set()
         self._unread = rules.records
-        self._in_flight = self._waiting = self._started = self._retried = 0
-        self._changed = asyncio.Event()
         self._is_admitting = True
-        self._is_ending = False
-
-    def status(self) -> CallStatus:
-        allowance = self._allowance[0]  # first: the numbers that follow must not be older
-        started = self._started  # so a record that waits is not one of these calls
-        admitted = len(self._admitted)
-        can_admit = self._is_admitting and not self._buffer.is_closed
-        return CallStatus(
-            allowance,
-            admitted=admitted,
-            in_flight=self._in_flight,
-            waiting=self._waiting,
-            wanted=admitted + (max(0, self._unread) if can_admit else 0),
-            started=started,
-            retried=self._retried,
-            beats=self.beats,
-        )
-
-    def wake(self) -> None:
-        """Look again whether a record can be admitted."""
-        self._changed.set()
 
     def end(self) -> None:
         """Begin no further call, and let :meth:`run` return."""
-        self._is_admitting, self._is_ending = False, True
-        self.wake()
+        self._is_admitting = False
+        super().end()
+
+    def _count_admissible(self) -> int:
+        return max(0, self._unread) if self._is_admitting and not self._buffer.is_closed else 0
+
+    def _fail(self, error: BaseException) -> None:
+        self._buffer.fail(error)
 
     async def run(
         self, records: Iterator[RecordCall], restore: Callable[[RecordCall], bool]
@@ -155,31 +118,15 @@ class Dispatcher:
         elif buffer.is_draining:
             buffer.is_draining = not window.keep_before(math.inf)
 
-    async def _await_change(self) -> None:
-        timer = asyncio.get_running_loop().call_later(CHECK_S, self.wake)
-        await asyncio.sleep(0)  # an event that is set would let no other task run
-        await self._changed.wait()
-        self._changed.clear()
-        timer.cancel()
-
     def _can_admit(self, call: RecordCall) -> bool:
-        has_share = len(self._admitted) < self._allowance[0].calls
-        return self._is_admitting and has_share and self._buffer.has_room_for(call.number)
+        return self._is_admitting and self._has_share and self._buffer.has_room_for(call.number)
 
     def _admit(self, call: RecordCall, restore: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
         if restore(call):
             self._deliver(call)
-            return
-        task = asyncio.ensure_future(self._complete(call))
-        self._admitted.add(task)
-        task.add_done_callback(self._release)
-
-    def _release(self, task: asyncio.Task[None]) -> None:
-        self._admitted.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._buffer.fail(error)
-        self.wake()
+        else:
+            self._begin(call)
 
     def _deliver(self, call: RecordCall) -> None:
         for row in call.to_rows():
@@ -187,52 +134,3 @@ class Dispatcher:
         if call.error is not None and (self._rules.stops_at_error or is_about_the_job(call.error)):
             self._is_admitting = False
         self._buffer.put(call)
-
-    async def _complete(self, call: RecordCall) -> None:
-        """Call the function for a record until it has an outcome."""
-        managed = self._managed
-        arguments = tuple(call.item) if managed.spreads else (call.item,)
-        collect_printed(call.printed)
-        for number in itertools.count(1):
-            await self._await_turn()
-            if self._is_ending or self._tracker.is_stopped:
-                return
-            call.counters = {}
-            serve_call(call.counters, call.tell_origin)
-            if call.set_seeds is not None:
-                call.set_seeds()
-            self._in_flight += 1
-            self._started += 1
-            self._retried += number > 1
-            try:
-                returned = await self._invoker.call(
-                    managed.function, arguments, self._rules.timeout_s
-                )
-            finally:
-                self._in_flight -= 1
-            call.conclude(*returned)
-            if call.error is None or (wait_s := self._retry_wait_s(call.error, number)) is None:
-                break
-            await asyncio.sleep(wait_s)
-        self._deliver(call)
-
-    async def _await_turn(self) -> None:
-        self._waiting += 1
-        try:
-            await self._pacer.await_turn(self._usable_allowance)
-        finally:
-            self._waiting -= 1
-
-    def _usable_allowance(self) -> tuple[Allowance, float]:
-        """Return the allowance and its time. If its total is used up, it permits no call."""
-        allowance, arrived_s = self._allowance
-        if allowance.total is not None and self._started >= allowance.total:
-            return Allowance(rate_per_s=0.0), arrived_s
-        return allowance, arrived_s
-
-    def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
-        """Return how long to wait before the next call; None if there is none."""
-        retry = self._managed.retry
-        if retry is None or failures >= retry.attempts or is_about_the_job(error):
-            return None
-        return choose_wait_s(retry, failures, error) if retry.covers(error) else None

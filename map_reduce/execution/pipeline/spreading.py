@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from map_reduce.pickling.buffers import copy_on_write
+
 
 def call_with(
     function: Callable[..., Any], arrays: Mapping[int, Any], arguments: tuple[Any, ...]
@@ -12,7 +14,7 @@ def call_with(
     """``arrays``: arguments that all calls have, by their places. Each call gets a copy."""
     if arrays:
         arguments = tuple(
-            arrays[place].copy("K") if place in arrays else value
+            copy_on_write(arrays[place]) if place in arrays else value
             for place, value in enumerate(arguments)
         )
     return function(*arguments)

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Request
+from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, GetLoopNews, Request
 
 HOLDS_MAX = 1000
 
@@ -44,7 +44,7 @@ class LongPolls:
 
     Args:
         changes: reports the starts and ends of jobs here, and verdicts, after they are stored.
-        job_has_news, has_verdict: whether the answer about a job or a check is ready.
+        job_has_news, has_verdict, loop_has_news: whether the answer to such a request is ready.
     """
 
     def __init__(
@@ -52,12 +52,14 @@ class LongPolls:
         changes: ChangeListeners,
         job_has_news: Callable[[GetJob], bool],
         has_verdict: Callable[[str], bool],
+        loop_has_news: Callable[[GetLoopNews], bool] = lambda message: True,
         *,
         holds_max: int,
     ) -> None:
         self._changes = changes
         self._job_has_news = job_has_news
         self._has_verdict = has_verdict
+        self._loop_has_news = loop_has_news
         self._holds_max = holds_max
         self._lock = threading.Lock()
         self._open: set[LongPoll] = set()
@@ -68,6 +70,8 @@ class LongPolls:
         body = request.body
         if isinstance(body, GetJob):
             return self._hold(body.job_id, body.hold_s, partial(self._job_has_news, body))
+        if isinstance(body, GetLoopNews):
+            return self._hold(body.job_id, body.hold_s, partial(self._loop_has_news, body))
         if isinstance(body, GetCheck):
             return self._hold(body.check_id, body.hold_s, partial(self._has_verdict, body.check_id))
         return None

@@ -15,6 +15,7 @@ from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.master import JobMaster
 from map_reduce.jobs.master.watcher import SpecificationStore, Watcher
 from map_reduce.jobs.scheduling.events import Cancel, NodesKnown, NodeSlots
+from map_reduce.jobs.scheduling.job_failures import CANCELLED
 from map_reduce.messages import (
     OVER,
     BlockRef,
@@ -43,7 +44,6 @@ TICK_S_MIN, TICK_S_MAX = 0.25, 1.0
 TICKS_PER_S_MAX = 200
 """Ticks a second of all jobs together, for up to 200 jobs."""
 
-CANCELLED = "the job was cancelled"
 RELEASED = "the job was released before its end"
 
 
@@ -161,6 +161,10 @@ class MasterRegistry:
             if (message := job.take_end_notice()) is not None:
                 past = message.past
         self._context.broadcast(EndJob(job_id, blocks=True, past=past))
+
+    def broadcast(self, message: EndJob) -> None:
+        """Tell all nodes of the end of a loop, which has no master."""
+        self._context.broadcast(message)
 
     def _drop(self, job: JobMaster) -> None:
         job.drop()

@@ -18,6 +18,8 @@ from map_reduce.jobs.scheduling.tasks import Task
 from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
 
+CANCELLED = "the job was cancelled"
+
 NAMED_MAX = 8
 """How many nodes a message names before it only counts the rest."""
 

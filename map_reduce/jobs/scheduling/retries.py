@@ -23,7 +23,8 @@ task with many such records still ends.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 from map_reduce.errors import TaskTimeoutError
 from map_reduce.jobs.scheduling.job_failures import (
@@ -34,27 +35,42 @@ from map_reduce.jobs.scheduling.job_failures import (
     with_earlier_skips,
     with_unfit_nodes,
 )
-from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.stored import Ending
+from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import DOUBTFUL_MAX, furthest
 
+if TYPE_CHECKING:
+    from map_reduce.jobs.scheduling.ledger import Ledger
+
 KNOWN_BAD_MAX = 100
 """How many input records of one task can end attempts. Each costs an attempt."""
 
 
+class HasTally(Protocol):
+    """The ledger of a job or of a loop."""
+
+    tally: JobTally
+
+
+class AbleNodes(Protocol):
+    """The nodes of a job or of a loop."""
+
+    def able(self, readers_only: bool) -> Iterable[NodeState]:
+        """Return those that can run a task."""
+
+
 class RetryPolicy:
-    """Decides for one job whether to retry a task, leave out a record, or fail.
+    """Decides for one job or loop whether to retry a task, leave out a record, or fail.
 
     Args:
         attempts_max: how many attempts at a task can fail through their own fault.
     """
 
     def __init__(
-        self, rules: TaskRules, attempts_max: int, ledger: Ledger, nodes: NodeTable
+        self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: AbleNodes
     ) -> None:
         self._nodes = nodes
         self._rules = rules
@@ -131,14 +147,13 @@ class RetryPolicy:
             any(other is not node for other in self._nodes.able(task.readers_only)),
         )
 
-    def excess(self) -> Failure | None:
+    def excess(self, ledger: Ledger) -> Failure | None:
         """The job's failure if its user code has counted or left out more than allowed, else None.
 
         A limit that is a share is checked only when all records are mapped, or all keys reduced.
         It holds for each stage of a pipeline.
         """
-        rules, ledger = self._rules, self._ledger
-        tally = ledger.tally
+        rules, tally = self._rules, ledger.tally
         if counter_problem := tally.counter_problem():
             return too_many_counters(counter_problem)
         if not rules.skips or not tally.skipped:

@@ -725,7 +725,7 @@ class JobScheduler:
                 self.commits.won(done, self._now_s)
             if not isinstance(done, ReduceTask):
                 self._progress.add(outcome.counts)
-            if (failure := self.retry_policy.excess()) is not None:
+            if (failure := self.retry_policy.excess(self.ledger)) is not None:
                 self._fail(failure)
         else:
             failure = job_failures.wrong_output(attempt.id, event.node, outcome)

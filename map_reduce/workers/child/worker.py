@@ -48,9 +48,11 @@ from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
 from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.lanes import LaneAnswers
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import (
     Failed,
+    LaneWork,
     MapOutput,
     MapWork,
     Outcome,
@@ -72,9 +74,11 @@ from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
+    Answered,
     CleanUp,
     Ended,
     EntryMade,
+    Feed,
     FromWorker,
     GaveBack,
     Imported,
@@ -213,6 +217,7 @@ class WorkerProcess:
         tracker.on_entry = partial(self._hand_over_entry, run)
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
+        outcome: Outcome
         small = bytearray()
         mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
         try:
@@ -242,7 +247,13 @@ class WorkerProcess:
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 watch.begin(time.monotonic())
-                outcome, path = run_attempt(*arguments, small)
+                if isinstance(order.work, LaneWork):
+                    from map_reduce.execution.loops.lane import run_lane
+
+                    answer = partial(self._answer, run)
+                    outcome, path = run_lane(*arguments[:-1], answer), None
+                else:
+                    outcome, path = run_attempt(*arguments, small)
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome, path = (
                 describe_exception(error, run.order.shown_attempt, self._node, mb_max),
@@ -255,7 +266,7 @@ class WorkerProcess:
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         watch.end()
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
-        calls = run.order.work.calls if isinstance(run.order.work, MapWork) else None
+        calls = run.order.work.calls if isinstance(run.order.work, MapWork | LaneWork) else None
         if calls is not None and isinstance(outcome, Failed):
             status = tracker.call_status()
             outcome = msgspec.structs.replace(
@@ -292,6 +303,10 @@ class WorkerProcess:
     def _hand_over_entry(self, run: Run, name: str, path: Path) -> None:
         path.replace(entry_path(run.folder, run.number, name))
         self._connection.send(EntryMade(run.number, name))
+
+    def _answer(self, run: Run, answers: LaneAnswers) -> None:
+        _flush()
+        self._connection.send(Answered(run.number, answers, self._output.position()))
 
     def _reason_to_recycle(self, outcome: Outcome) -> str:
         """Why the next attempt must run in another process, or ""."""
@@ -340,7 +355,7 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    if not isinstance(message, SetAllowance):  # these must not hold up reports
+                    if not isinstance(message, SetAllowance | Feed):  # these can come at any pace
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
@@ -357,6 +372,9 @@ class WorkerProcess:
             lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
             tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))
+        elif isinstance(message, Feed):
+            if (fed := self._trackers.get(message.number)) is not None:
+                fed.inbox.put((message.feed, message.files))
         elif isinstance(message, CleanUp):
             self._must_clean_up = self._tracker.is_stopped = True
             signal.pthread_kill(self._main, CLEAN_UP_SIGNAL)

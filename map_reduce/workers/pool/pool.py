@@ -196,11 +196,11 @@ class ProcessWorkerPool:
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
         """Do nothing: the node keeps the outputs."""
 
-    def expect(self) -> None:
-        """Start the missing processes: there will be work for every slot soon."""
+    def expect(self, tasks: int | None = None) -> None:
+        """Start the missing processes for so many tasks; None: for every slot."""
         with self._lock:
             if not self._closed:
-                self._idle.expect(self.slots)
+                self._idle.expect(self.slots if tasks is None else min(tasks, self.slots))
 
     def stop(self, job_id: str, *further: str | int) -> None:
         """End matching attempts. Does not wait for callbacks that are running.

@@ -34,11 +34,14 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
+from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
+    Answered,
     Ended,
     EntryMade,
+    Feed,
     FromWorker,
     GaveBack,
     Preempt,
@@ -258,6 +261,8 @@ class Slot:
         worker = self._worker
         if worker is None or worker.job is None or current.is_last:
             return
+        if isinstance(current.calls, LaneLink):  # it does not end soon
+            return
         if not worker.was_fast or self._is_worn_out(worker):
             return
         with self._lock:
@@ -312,6 +317,8 @@ class Slot:
         is_preempted = False  # as far as the process knows
         while True:
             self._send_allowance(task)
+            while isinstance(task.calls, LaneLink) and task.calls.feeds:
+                worker.send(Feed(task.number, *task.calls.feeds.popleft()))
             if task.is_preempted != is_preempted:
                 is_preempted = not is_preempted
                 worker.send(Preempt(task.number, is_preempted))
@@ -342,6 +349,9 @@ class Slot:
                     self._gave_back(task, message.rest)
             elif isinstance(message, EntryMade):
                 self._take_entry(task, folder, message.name)
+            elif isinstance(message, Answered) and isinstance(task.calls, LaneLink):
+                self._read_output(task, message.written)
+                task.calls.on_answers(message.answers)
             elif isinstance(message, SetUpFailed):
                 return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):

@@ -49,6 +49,11 @@ _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""
 
 
+def keeps_its_items(items: Iterable[Any]) -> bool:
+    """Whether this is a list or another collection, which changes no item that it has yielded."""
+    return isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections")
+
+
 def stable_items(items: Iterable[Any], *, singly: bool = False) -> Iterator[Any]:
     """Yield the same items, none of which changes later. ``singly``: see ``snapshots.py``.
 
@@ -57,8 +62,8 @@ def stable_items(items: Iterable[Any], *, singly: bool = False) -> Iterator[Any]
         Exception: any exception that ``items`` raises.
     """
     source = iter(items)
-    if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
-        return source  # a list or another collection that keeps its items
+    if keeps_its_items(items):
+        return source
     from map_reduce.client.inputs.items import snapshots
 
     return snapshots.snapshot_if_mutated(source, singly=singly)

@@ -1,0 +1,42 @@
+"""Pickles the function of a loop, and finds the nodes that cannot run it."""
+
+from __future__ import annotations
+
+import contextlib
+
+from map_reduce.client.items.needs import CodeBytes
+from map_reduce.client.task_terms import describe_imports, find_held_secrets
+from map_reduce.errors import ClusterError
+from map_reduce.job import Job
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.modules import UsedModules
+
+
+def pickle_code(session: Session, job: Job, function: object) -> tuple[CodeBytes, set[Member]]:
+    """Return the job's functions as workers get them, and the nodes to avoid for their packages.
+
+    Args:
+        function: the one that every item needs.
+
+    Raises:
+        FunctionError: the functions cannot be pickled.
+        ConfigError: no node has a package that they need.
+    """
+    used, avoided = UsedModules(), set[Member]()
+    data = pickle_functions(job, private=session.is_private, used=used)
+    if used.installed and not session.is_embedded:
+        from map_reduce.client import needed_modules, package_check
+
+        with contextlib.suppress(ClusterError):  # the run waits for that, or reports it
+            session.recent_members()
+        policy = job.options.on_package_mismatch
+        if policy != "ignore":
+            needs = needed_modules.list_for_function(function, used)
+            avoided |= package_check.require_modules(session, needs)
+        others = package_check.check_packages(session, used.installed, policy)
+        if not (avoided | others).issuperset(session.last_members):
+            avoided |= others
+    secrets = find_held_secrets(data, session.is_private)
+    return CodeBytes(data, describe_imports(session, data), secrets), avoided

@@ -1,0 +1,288 @@
+"""Runs the scheduler of a loop in a thread of the script, and carries out its orders.
+
+    the loop's thread ── batches ──▶ ┌ events ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
+                      ◀── outcomes ─ └───────────────────────────────┘ ◀── news, room, members
+
+Everything that happens is an event for this one thread. So the scheduler needs no lock, Ctrl-C
+never interrupts it, and calls go on while the body of the user's loop runs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.client.items.links import LocalLink, LoopIsOver, NodeLink, RemoteLink
+from map_reduce.client.items.needs import SharedBytes
+from map_reduce.client.items.state import LoopIdentity, describe_loop
+from map_reduce.errors import ClusterError, JobCancelledError, MapReduceError
+from map_reduce.jobs.history.entries import without_secrets
+from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.loops.scheduler import LoopScheduler
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.messages.loops import LoopRoom, NewsItem
+from map_reduce.messages.work import Failure
+from map_reduce.session.cluster import Session
+
+if TYPE_CHECKING:
+    from map_reduce.client.items.ring_watch import RingWatch
+
+TICK_S, SHOW_S = 0.1, 0.5
+
+FIRST_LINKS = 16
+"""A loop on a larger ring asks twice as many nodes each time that all are at work."""
+
+SILENT_ROUNDS_MAX = 5
+"""A silent node is given up when the ring has dropped it, or others have answered so often."""
+
+END_S_MAX = 3.0
+"""How long a script waits until the nodes know that a loop is over."""
+
+
+class RunNews(NamedTuple):
+    """What the driver tells the loop's thread. The numbers are as in its scheduler."""
+
+    outcomes: Sequence[ItemOutcomes] = ()
+    batches_done: int = 0
+    batches_wanted: int = 0
+    slots: int = 1
+    round_trip_s: float = 0.0
+    is_failing: bool = False
+    failure: Failure | None = None
+
+
+class LoopDriver:
+    """The thread of one loop. :meth:`call_soon`, :meth:`close` and :meth:`wait` are for any thread.
+
+    Args:
+        data: all that the loop's batches refer to, by name.
+
+    Attributes:
+        news: gets a :class:`RunNews` after each change, or an error that ends the loop.
+        last_state: gets the loop's entry for the history, when it is closed.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        identity: LoopIdentity,
+        scheduler: LoopScheduler,
+        data: Mapping[str, SharedBytes],
+    ) -> None:
+        self.news: SimpleQueue[RunNews | BaseException] = SimpleQueue()
+        self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
+        self.is_closing = False
+        self._session = session
+        self._identity = identity
+        self._scheduler = scheduler
+        self._data = data
+        self._events: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._members: list[Member] = []  # in ring order, from the place of the loop's id
+        self._links: dict[Member, NodeLink] = {}
+        self._links_max, self._link_numbers = FIRST_LINKS, itertools.count(1)
+        self._lost: set[Member] = set()  # since the members were last listed
+        self._silent_rounds: Counter[Member] = Counter()
+        self._hosts: list[Member] = []  # the nodes that were asked to show the loop
+        self._watch: RingWatch | None = None
+        self._ticked_s, self._shown_s = time.monotonic(), -math.inf
+        self._told = RunNews()
+        self._ending: tuple[str, Failure | None] | None = None
+        self._thread = threading.Thread(target=self._run, name="map-reduce-loop", daemon=True)
+        session.loops.add(self)
+        self._thread.start()
+
+    def call_soon(self, action: Callable[[], None]) -> None:
+        self._events.put(action)
+
+    def close(self, phase: str = "cancelled", failure: Failure | None = None) -> None:
+        """End the loop in this phase, unless it has failed or was closed already."""
+        self.is_closing = True
+        self.call_soon(partial(self._end, phase, failure))
+
+    def wait(self) -> None:
+        """After :meth:`close`, wait until the nodes know that."""
+        if threading.current_thread() is not self._thread:
+            self._thread.join(END_S_MAX + 1)
+
+    def note_room(self, link: NodeLink, room: LoopRoom) -> None:
+        self.call_soon(partial(self._on_room, link, room))
+
+    def note_news(self, link: NodeLink, news: list[NewsItem]) -> None:
+        self.call_soon(partial(self._on_news, link, news))
+
+    def note_end(self, link: NodeLink, error: ClusterError) -> None:
+        self.call_soon(partial(self._on_end, link, error))
+
+    def _run(self) -> None:
+        try:
+            self._begin()
+            while self._ending is None:
+                self._act()
+                self._handle_events()
+        except BaseException as error:  # noqa: BLE001  the loop's thread raises it
+            self._give_up(error)
+        try:
+            self._finish()
+        finally:
+            self.last_state.put(None)
+            self.news.put(ClusterError("the loop was closed"))
+            self._session.loops.discard(self)
+
+    def _begin(self) -> None:
+        session = self._session
+        if not session.is_embedded:
+            from map_reduce.client.items.ring_watch import RingWatch
+
+            self._watch = RingWatch(
+                session,
+                self._identity.job_id,
+                lambda: not all(link.is_silent for link in [*self._links.values()]),
+                lambda members: self.call_soon(partial(self._on_members, members)),
+                lambda error: self.call_soon(partial(self._give_up, error)),
+            )
+        own = [Member(session.entries[0], 0)]
+        self._set_members(own if session.is_embedded else session.last_members)
+
+    def _handle_events(self) -> None:
+        with suppress(Empty):
+            self._events.get(timeout=TICK_S)()
+            for _ in range(self._events.qsize()):
+                self._events.get_nowait()()
+            self._events.get_nowait()()  # fetching from the node in this process adds an event
+
+    def _act(self) -> None:
+        scheduler, now_s = self._scheduler, time.monotonic()
+        if now_s - self._ticked_s >= TICK_S:
+            self._ticked_s = now_s
+            self._tick(now_s)
+        if now_s - self._shown_s >= SHOW_S and self._links:
+            self._shown_s = now_s
+            self._show("map", scheduler.ledger.failure)
+        for member, order in scheduler.take_orders():
+            self._links[member].queue(order)
+        for link in self._links.values():
+            link.flush()
+        self._tell()
+
+    def _tick(self, now_s: float) -> None:
+        scheduler = self._scheduler
+        scheduler.tick()
+        scheduler.figures.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
+        for link in self._links.values():
+            link.drop_unused_data()
+        if len(self._members) > self._links_max and len(scheduler.attempts) >= scheduler.slots:
+            self._links_max *= 2
+            self._open_links()
+        if self._session.is_embedded:
+            scheduler.note_members(self._members)
+
+    def _tell(self) -> None:
+        scheduler, ledger = self._scheduler, self._scheduler.ledger
+        done = ledger.batches_added - len(ledger.batches)
+        figures = scheduler.batches_wanted, max(1, scheduler.slots), scheduler.round_trip_s
+        state = RunNews((), done, *figures, ledger.is_failing, ledger.failure)
+        if ledger.outcomes or (state != self._told and (ledger.is_failing or self.news.empty())):
+            self.news.put(state._replace(outcomes=ledger.outcomes))
+            self._told, ledger.outcomes = state, []
+
+    def _set_members(self, members: Sequence[Member]) -> None:
+        place = identifier_of(self._identity.job_id)
+        self._members = sorted(members, key=lambda member: distance(place, member.identifier))
+        self._open_links()
+
+    def _open_links(self) -> None:
+        session, kind = self._session, LocalLink if self._session.is_embedded else RemoteLink
+        for member in self._members[: self._links_max]:
+            if member not in self._links and member not in self._lost:
+                number = next(self._link_numbers)
+                link = kind(session, self._identity.job_id, member, number, self._data, self)
+                link.open()
+                self._links[member] = link
+                if (room := session.rooms.get(member)) is not None:  # that saves a round trip
+                    self._scheduler.note_room(member, room)
+
+    def _on_members(self, members: Sequence[Member]) -> None:
+        self._lost.clear()
+        for member, link in [*self._links.items()]:
+            self._silent_rounds[member] = self._silent_rounds[member] + 1 if link.is_silent else 0
+            rounds_max = SILENT_ROUNDS_MAX if member in members else 0
+            if self._silent_rounds[member] > rounds_max:
+                self._lose(link, "it does not answer")
+        self._set_members(members)
+        self._scheduler.note_members(members)
+
+    def _on_room(self, link: NodeLink, room: LoopRoom) -> None:
+        if self._links.get(link.member) is link:
+            self._session.rooms[link.member] = room
+            self._scheduler.note_room(link.member, room)
+            times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
+            self._scheduler.round_trip_s = times[len(times) // 2]
+
+    def _on_news(self, link: NodeLink, news: list[NewsItem]) -> None:
+        if self._links.get(link.member) is link:
+            for item in news:
+                self._scheduler.note_news(link.member, item)
+
+    def _on_end(self, link: NodeLink, error: ClusterError) -> None:
+        if isinstance(error, LoopIsOver):
+            self._give_up(JobCancelledError(str(error)))
+        elif self._session.is_embedded:
+            self._give_up(error)
+        elif self._links.get(link.member) is link:
+            self._lose(link, str(error))
+
+    def _lose(self, link: NodeLink, reason: str) -> None:
+        member = link.member
+        link.close(ends_loop=False)
+        del self._links[member], self._silent_rounds[member]
+        self._lost.add(member)
+        self._session.rooms.pop(member, None)
+        self._scheduler.lose(member, reason)
+        self._shown_s = -math.inf
+
+    def _show(self, phase: str, failure: Failure | None) -> PastJob:
+        """Tell the loop's state to the nodes that show it, or else to the first that answers."""
+        links = [self._links[member] for member in self._members if member in self._links]
+        hosts = [link for link in self._links.values() if link.member in self._hosts]
+        if all(link.is_silent for link in hosts):
+            hosts += itertools.islice((link for link in links if not link.is_silent), 1)
+            self._hosts += (link.member for link in hosts if link.member not in self._hosts)
+        state = describe_loop(self._identity, self._scheduler, len(self._hosts), phase, failure)
+        told = state
+        if state.job.failure is not None or state.job.skipped or phase != "map":
+            told = replace(state, job=without_secrets(state.job))  # nodes do not know them
+        for link in hosts:
+            link.show(told)
+        return state.job
+
+    def _give_up(self, error: BaseException) -> None:
+        self.news.put(error)
+        kind = type(error) if isinstance(error, MapReduceError) else MapReduceError
+        self._end("failed", Failure(kind.__name__, str(error)))
+
+    def _end(self, phase: str, failure: Failure | None) -> None:
+        self._ending = self._ending or (phase, failure or self._scheduler.ledger.failure)
+
+    def _finish(self) -> None:
+        assert self._ending is not None
+        self.is_closing = True
+        if self._watch is not None:
+            self._watch.close()
+        job = self._show(*self._ending)
+        for link in self._links.values():
+            link.close(ends_loop=True)
+        self.last_state.put(job)
+        deadline_s = time.monotonic() + END_S_MAX
+        for link in self._links.values():
+            link.join(deadline_s)

@@ -1,0 +1,316 @@
+"""Carries the orders of a loop to one node, and its news back (``messages/loops.py``)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Protocol, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.client.items.needs import SharedBytes
+from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
+from map_reduce.loops.lender import get_results_block
+from map_reduce.messages import names
+from map_reduce.messages.base import AMOUNT_MAX, Message
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import NoJob
+from map_reduce.messages.lanes import FeedLane, LaneAnswers
+from map_reduce.messages.loops import (
+    BatchEnded,
+    DropData,
+    EndLoop,
+    GetLoopData,
+    GetLoopNews,
+    LoopData,
+    LoopNews,
+    LoopOrder,
+    LoopOver,
+    LoopRoom,
+    NewsItem,
+    OrderLoop,
+    PutData,
+    ShowLoop,
+)
+from map_reduce.messages.splits import BlockItems
+from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
+from map_reduce.session.cluster import Session
+
+PIECE_BYTES = 1 << 20
+"""Data travels in pieces of this size. A message ends with the order that exceeds twice that."""
+
+HOLD_S = 10.0
+
+TIMEOUT_S_MIN, TIMEOUT_S_MAX = 5.0, 120.0
+"""For each request. The time doubles after each failure, since the network can be slow."""
+
+RETRY_S = 0.2
+
+_Reply = TypeVar("_Reply", bound=Message)
+_Outcome = TypeVar("_Outcome")
+
+
+class LoopIsOver(Refused):
+    """A node has said that the loop was cancelled."""
+
+
+class LinkListener(Protocol):
+    """Takes what comes over links. Any thread can call it, and it never waits."""
+
+    def note_room(self, link: NodeLink, room: LoopRoom) -> None: ...
+
+    def note_news(self, link: NodeLink, news: list[NewsItem]) -> None: ...
+
+    def note_end(self, link: NodeLink, error: ClusterError) -> None:
+        """The link is of no more use."""
+
+    def call_soon(self, action: Callable[[], None]) -> None:
+        """Call a function in the thread that sends orders."""
+
+
+class NodeLink:
+    """The conversation with one node.
+
+    Args:
+        number: higher than that of any earlier link of the loop.
+        data: all that the loop's orders can refer to, by name.
+
+    Attributes:
+        is_silent: whether the node has failed to answer the latest request.
+        round_trip_s: the shortest time in which it has answered orders; 0 until then.
+    """
+
+    _piece_bytes = PIECE_BYTES
+
+    def __init__(
+        self,
+        session: Session,
+        job_id: str,
+        member: Member,
+        number: int,
+        data: Mapping[str, SharedBytes],
+        listener: LinkListener,
+    ) -> None:
+        self.member = member
+        self.is_silent = False
+        self.round_trip_s = 0.0
+        self._session = session
+        self._job_id = job_id
+        self._number = number
+        self._data = data
+        self._listener = listener
+        self._queue: deque[LoopOrder | SharedBytes] = deque()
+        self._states: deque[ShowLoop] = deque(maxlen=1)
+        self._data_sent: set[str] = set()
+        self._ordered = self._received = 0
+
+    def queue(self, order: LoopOrder) -> None:
+        """Add an order, after the data that it needs. :meth:`flush` sends it."""
+        for name in _list_needs(order):
+            if name not in self._data_sent:
+                self._data_sent.add(name)
+                self._queue.append(self._data[name])
+        self._queue.append(order)
+
+    def show(self, state: ShowLoop) -> None:
+        """Send this state of the loop with the next orders, in place of any earlier one."""
+        self._states.append(state)
+
+    def drop_unused_data(self) -> None:
+        for name in [name for name in self._data_sent if name not in self._data]:
+            self._data_sent.remove(name)
+            self._queue.append(DropData(name))
+
+    def open(self) -> None:
+        """Begin to fetch news."""
+        raise NotImplementedError
+
+    def flush(self) -> None:
+        """Send the queued orders soon, without waiting for another machine."""
+        raise NotImplementedError
+
+    def close(self, *, ends_loop: bool) -> None:
+        """Fetch no more news, and drop the queued orders. ``ends_loop``: try once to tell the node
+        that the loop is over."""
+        self._queue.clear()
+        if ends_loop:
+            self._queue.append(EndLoop())
+        else:
+            self._states.clear()
+
+    def join(self, deadline_s: float) -> None:
+        """After :meth:`close`, wait until the node has got the orders, or until that time."""
+
+    def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+        reply = self._send(message)
+        self.is_silent = False
+        if isinstance(reply, kind):
+            return reply
+        if isinstance(reply, LoopOver):
+            raise LoopIsOver(reply.reason)
+        raise Refused("it was started again" if isinstance(reply, NoJob) else str(reply))
+
+    def _send(self, message: Message) -> Message:
+        return self._session.peers.send(self.member.address, message)
+
+    def _take_orders(self) -> Iterator[LoopOrder]:
+        while True:
+            try:
+                order = (self._states or self._queue).popleft()
+            except IndexError:
+                return
+            if isinstance(order, SharedBytes):
+                for start in range(0, len(order.data), self._piece_bytes):
+                    yield PutData(order.name, order.data[start : start + self._piece_bytes])
+            else:
+                yield order
+
+    def _order(self, orders: list[LoopOrder]) -> None:
+        message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
+        asked_s = time.monotonic()
+        room = self._ask(message, LoopRoom)
+        taken_s = time.monotonic() - asked_s
+        self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
+        self._ordered += 1
+        self._listener.note_room(self, room)
+
+    def _fetch_news(self, hold_s: float) -> list[NewsItem]:
+        """Return the next news, with all results inline."""
+        message = GetLoopNews(self._job_id, self._number, self._received, self._ordered, hold_s)
+        news = [*self._ask(message, LoopNews).news]
+        for place, item in enumerate(news):
+            if isinstance(item, BatchEnded):
+                news[place] = BatchEnded(item.attempt, self._with_results(item.outcome))
+            elif isinstance(item, LaneAnswers):
+                answers = (replace(a, outcome=self._with_results(a.outcome)) for a in item.answers)
+                news[place] = replace(item, answers=tuple(answers))
+        self._received += len(news)
+        return news
+
+    def _with_results(self, outcome: _Outcome) -> _Outcome:
+        if not isinstance(outcome, MapOutput) or (ref := get_results_block(outcome)) is None:
+            return outcome
+        assert outcome.kept is not None
+        size = min(3 * self._piece_bytes, ref.size_bytes)
+        pieces = [
+            self._ask(GetLoopData(self._job_id, ref.name, offset, size), LoopData).data
+            for offset in range(0, ref.size_bytes, size)
+        ]
+        part = replace(outcome.kept.part, inline=b"".join(pieces), ref=None)
+        return replace(outcome, kept=replace(outcome.kept, part=part))
+
+
+class LocalLink(NodeLink):
+    """The link to the node in this process. It needs no thread of its own."""
+
+    _piece_bytes = AMOUNT_MAX
+
+    def open(self) -> None:
+        self._wake = partial(self._listener.call_soon, partial(self._try, self._receive))
+        self._session.changes.listen(self._job_id, self._wake)
+
+    def flush(self) -> None:
+        if self._queue or self._states or not self._ordered:
+            self._try(lambda: self._order([*self._take_orders()]))
+
+    def close(self, *, ends_loop: bool) -> None:
+        self._session.changes.leave(self._job_id, self._wake)
+        super().close(ends_loop=ends_loop)
+        self.flush()
+
+    def _receive(self) -> None:
+        if news := self._fetch_news(0.0):
+            self._listener.note_news(self, news)
+            self._wake()  # there can be more, and the node can delete these
+
+    def _try(self, action: Callable[[], None]) -> None:
+        try:
+            action()
+        except ClusterError as error:
+            self._listener.note_end(self, error)
+
+
+class RemoteLink(NodeLink):
+    """The link to another process: one thread sends, and one waits for news. Both repeat a request
+    for as long as the node is silent, since only the loop can decide to give it up."""
+
+    def open(self) -> None:
+        self._has_orders, self._closed = threading.Event(), threading.Event()
+        self._threads = [
+            threading.Thread(target=self._run, args=(work,), name="map-reduce-link", daemon=True)
+            for work in (self._send_all, self._receive_all)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def flush(self) -> None:
+        if self._queue or self._states or not self._ordered:
+            self._has_orders.set()
+
+    def close(self, *, ends_loop: bool) -> None:
+        super().close(ends_loop=ends_loop)
+        self._closed.set()
+        self._has_orders.set()
+
+    def join(self, deadline_s: float) -> None:
+        for thread in () if self.is_silent else self._threads:
+            thread.join(max(0.0, deadline_s - time.monotonic()))
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except ClusterError as error:
+            self._listener.note_end(self, error)
+
+    def _send(self, message: Message) -> Message:
+        timeout_s = TIMEOUT_S_MIN
+        while True:
+            try:
+                return self._session.peers.send(self.member.address, message, timeout_s)
+            except (NotListening, NotTrusted):
+                raise
+            except Unreachable as error:
+                self.is_silent = True
+                timeout_s = min(timeout_s * (1 + error.is_overdue), TIMEOUT_S_MAX)
+                if self._closed.wait(RETRY_S):
+                    raise
+
+    def _send_all(self) -> None:
+        while self._queue or not self._closed.is_set():
+            self._has_orders.wait()
+            self._has_orders.clear()
+            orders, size_bytes = [], 0
+            for order in self._take_orders():
+                orders.append(order)
+                data = order.data if isinstance(order, PutData) else msgspec.msgpack.encode(order)
+                size_bytes += len(data)
+                if size_bytes > 2 * PIECE_BYTES:
+                    self._order(orders)
+                    orders, size_bytes = [], 0
+            if orders or not (self._ordered or self._closed.is_set()):
+                self._order(orders)
+
+    def _receive_all(self) -> None:
+        while not self._closed.is_set():
+            if news := self._fetch_news(HOLD_S):
+                self._listener.note_news(self, news)
+            else:  # a node that holds too many requests answers at once
+                self._closed.wait(RETRY_S / 10)
+
+
+def _list_needs(order: LoopOrder) -> list[str]:
+    """Return the names of the data that an order refers to."""
+    refs, splits = [], []
+    if isinstance(order, FeedLane):
+        splits = [item.split for item in order.items]
+    elif isinstance(order, StartAttempt):
+        assert order.functions.ref is not None
+        refs = [order.functions.ref, *(side.end for side in order.side_inputs)]
+        if isinstance(order.work, MapWork) and isinstance(order.work.split, BlockItems):
+            splits = [order.work.split]
+    refs += (split.ref for split in splits if isinstance(split, BlockItems))
+    return [names.last_part(ref.name) for ref in refs]

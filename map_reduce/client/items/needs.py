@@ -1,0 +1,49 @@
+"""Defines the data that batches of a loop need, and that each node gets once."""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from map_reduce.messages import names
+from map_reduce.messages.identifiers import UNCHECKED
+from map_reduce.messages.splits import BlockRef
+from map_reduce.messages.work import Functions, SideInput
+
+NAME_BYTES = 8
+
+
+class SharedBytes:
+    """Bytes that nodes keep for as long as this object lives. Tasks find their file by ``name``:
+    see ``RunningTask``."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self.name = os.urandom(NAME_BYTES).hex()
+
+    def refer(self, job_id: str) -> BlockRef:
+        return BlockRef(names.loop_data(job_id, self.name), len(self.data), UNCHECKED)
+
+
+class CodeBytes(SharedBytes):
+    """Pickled functions. The other arguments are fields of :class:`Functions`."""
+
+    def __init__(self, data: bytes, imports: bytes, secrets: tuple[tuple[str, bytes], ...]) -> None:
+        super().__init__(data)
+        self.imports = imports
+        self.secrets = secrets
+
+
+class ItemNeeds(NamedTuple):
+    """The functions that map a batch, and the bytes that they read."""
+
+    code: CodeBytes
+    shared: tuple[SharedBytes, ...] = ()
+
+    def refer(self, job_id: str) -> tuple[Functions, tuple[SideInput, ...]]:
+        """Return them as an attempt names them."""
+        code = self.code
+        functions = Functions(
+            b"", code.refer(job_id), code.name.encode(), code.imports, code.secrets
+        )
+        return functions, tuple(SideInput(0, block.refer(job_id)) for block in self.shared)

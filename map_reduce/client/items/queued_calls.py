@@ -1,0 +1,144 @@
+"""Defines the calls that wait in an executor, and takes their outcomes to those who asked."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent import futures
+from typing import Any, NamedTuple, Protocol
+
+from map_reduce.errors import UserCodeError
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
+from map_reduce.shipping.items import unpickle
+
+
+class WorkerTraceback(Exception):
+    """The cause of a future's exception: its traceback in the worker, as text."""
+
+
+class Recipient(Protocol):
+    """Whoever waits for some calls, which it has numbered.
+
+    Attributes:
+        takes_long_batches: False if each call should be answered, or can be cancelled, by itself.
+    """
+
+    takes_long_batches: bool
+
+    def begin(self) -> bool:
+        """Note that calls are about to be sent. Returns False if they were cancelled."""
+
+    def cancel(self, first: int, count: int) -> None:
+        """Note that these calls will never be sent."""
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        """Take the outcomes of neighbouring calls."""
+
+
+class CallRange(NamedTuple):
+    """Neighbouring calls of one recipient, from its number ``first`` on."""
+
+    recipient: Recipient
+    first: int
+    calls: Sequence[PackedCall]
+
+    def cut(self, start: int, end: int | None = None) -> CallRange:
+        return CallRange(self.recipient, self.first + start, self.calls[start:end])
+
+    def fail(self, error: BaseException) -> None:
+        self.recipient.take(self.first, [error] * len(self.calls))
+
+
+class FutureRecipient:
+    """The future of a single call."""
+
+    takes_long_batches = False
+
+    def __init__(self, future: futures.Future[Any]) -> None:
+        self._future = future
+
+    def begin(self) -> bool:
+        return self._future.set_running_or_notify_cancel()
+
+    def cancel(self, first: int, count: int) -> None:
+        self._future.cancel()
+        self._future.set_running_or_notify_cancel()  # wakes those who wait for it
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        value, is_error = _open_outcome(outcomes[0])
+        if is_error:
+            self._future.set_exception(value)
+        else:
+            self._future.set_result(value)
+
+
+class MapRecipient:
+    """The results of an executor's ``map``, which need no future each.
+
+    Attributes:
+        count: how many calls it has.
+    """
+
+    takes_long_batches = True
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._changed = threading.Condition()
+        self._outcomes: dict[int, Sequence[CallOutcome | BaseException]] = {}
+        self._is_left = False
+
+    def begin(self) -> bool:
+        return not self._is_left
+
+    def cancel(self, first: int, count: int) -> None:
+        self.take(first, [futures.CancelledError()] * count)
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        with self._changed:
+            if not self._is_left:
+                self._outcomes[first] = outcomes
+                self._changed.notify()
+
+    def results(self, deadline_s: float | None) -> Iterator[Any]:
+        """Yield the results in order. If that ends early, the calls that wait are cancelled."""
+        wanted = 0
+        try:
+            while wanted < self.count:
+                outcomes = self._await_outcomes(wanted, deadline_s)
+                wanted += len(outcomes)
+                if PLAIN_TYPES.issuperset(map(type, outcomes)):
+                    yield from outcomes
+                    continue
+                for outcome in outcomes:
+                    value, is_error = _open_outcome(outcome)
+                    if is_error:
+                        raise value
+                    yield value
+        finally:
+            with self._changed:
+                self._is_left, self._outcomes = True, {}
+
+    def _await_outcomes(
+        self, first: int, deadline_s: float | None
+    ) -> Sequence[CallOutcome | BaseException]:
+        left_s = None if deadline_s is None else deadline_s - time.monotonic()
+        with self._changed:
+            if not self._changed.wait_for(lambda: first in self._outcomes, left_s):
+                raise futures.TimeoutError
+            return self._outcomes.pop(first)
+
+
+def _open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
+    """Return the result or the exception of a call, and whether it is an exception."""
+    if type(outcome) is not tuple:
+        return outcome, isinstance(outcome, BaseException)
+    data, traceback = outcome
+    try:
+        value, is_error = unpickle(data), bool(traceback)
+    except Exception as error:  # noqa: BLE001  a user's class can raise anything
+        value = UserCodeError(f"the outcome of the call cannot be unpickled here: {error!r}")
+        value.__cause__, is_error = error, True
+    if traceback:
+        object.__setattr__(value, "__cause__", WorkerTraceback(f"\n{traceback.rstrip()}"))
+    return value, is_error

@@ -1,0 +1,63 @@
+"""Follows the members of a ring while a loop runs, and notices if no node answers any more."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from map_reduce.client.cluster.outage import Outage
+from map_reduce.errors import ClusterError, JobLostError
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Session
+
+INTERVAL_S = 1.0
+
+
+class RingWatch:
+    """A thread that asks for the members again and again.
+
+    Args:
+        is_heard: whether any node answers the loop itself.
+        on_members, on_loss: take each answer, or the error with which the loop has to end.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        job_id: str,
+        is_heard: Callable[[], bool],
+        on_members: Callable[[Sequence[Member]], None],
+        on_loss: Callable[[JobLostError], None],
+    ) -> None:
+        self._session = session
+        self._job_id = job_id
+        self._is_heard = is_heard
+        self._on_members = on_members
+        self._on_loss = on_loss
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="map-reduce-members", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def join(self, deadline_s: float) -> None:
+        self._thread.join(max(0.0, deadline_s - time.monotonic()))
+
+    def _run(self) -> None:
+        session, outage = self._session, None
+        pause_s = INTERVAL_S if session.has_recent_members else 0.0
+        while not self._closed.wait(pause_s):
+            pause_s, silences = INTERVAL_S, session.peers.silences
+            try:
+                members = session.recent_members()
+            except ClusterError as error:
+                outage = None if self._is_heard() else outage or Outage(session)
+                is_silent = session.peers.silences > silences
+                if outage is not None and not outage.allows_retry(is_silent=is_silent):
+                    self._on_loss(outage.describe_loss(self._job_id, error))
+                    return
+            else:
+                outage = None
+                self._on_members(members)

@@ -1,0 +1,178 @@
+"""Runs a function on items that this process adds while it runs."""
+
+from __future__ import annotations
+
+import io
+import math
+import os
+import time
+import weakref
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import Empty
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.items.chunking import pickle_chunks
+from map_reduce.client.items.driver import LoopDriver, RunNews
+from map_reduce.client.items.needs import ItemNeeds, SharedBytes
+from map_reduce.client.items.state import LoopIdentity
+from map_reduce.client.task_terms import check_placement, make_task_rules
+from map_reduce.client.titles import make_title
+from map_reduce.job import Job
+from map_reduce.loops.batches import BatchScheduler
+from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
+from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.messages.calls import CallLimits
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.splits import BlockItems, InlineItems
+from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
+from map_reduce.messages.work import Failure
+from map_reduce.pickling.results import read_result_lists
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.items import unpickle_next
+from map_reduce.util.user_name import user_name
+
+INLINE_BYTES_MAX = 4 << 10
+"""A larger batch is a file on its node, which all attempts at its items read."""
+
+ID_BYTES = 32
+
+
+class LoopRun:
+    """Takes items, numbered from 0, and returns their outcomes as they become ready.
+
+    One thread can add items while another one receives.
+
+    Args:
+        job: has the loop's name and options, and the function for a replay.
+        limits: for its calls, if it has any. Then each batch must have one item.
+        length: the number of items, if it is known.
+        avoided: nodes that get no items.
+
+    Attributes:
+        latest: what the loop's scheduler has said last.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        job: Job,
+        *,
+        limits: CallLimits | None = None,
+        length: int | None = None,
+        avoided: Collection[Member] = (),
+    ) -> None:
+        session.check_usable()
+        check_placement(session, job.options)
+        self.id = os.urandom(ID_BYTES).hex()
+        self.items_added = 0
+        self._session = session
+        self._job = job
+        self._batches_added = 0
+        self._error: BaseException | None = None
+        self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
+        rules = make_task_rules(job.options, tuple(sorted(avoided)))
+        rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
+        lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
+        terms = LoopTerms(self.id, rules, session.cluster.attempts_max, lease_s, length)
+        self._scheduler = _create_scheduler(terms, limits)
+        self.latest = RunNews(batches_wanted=self._scheduler.batches_wanted)
+        owner, title = session.certificate_name or user_name(), make_title(job.name, ())
+        identity = LoopIdentity(self.id, job.name, title, owner, time.time(), length)
+        self._driver = LoopDriver(session, identity, self._scheduler, self._data)
+
+    @property
+    def batches_in_flight(self) -> int:
+        """How many batches have items whose outcomes were not received."""
+        return self._batches_added - self.latest.batches_done
+
+    def add(self, items: Sequence[Any], needs: ItemNeeds, item_s: float = 0.0) -> int:
+        """Send a batch whose items take about so long each, and return their size in bytes.
+
+        Raises:
+            InputTypeError: an item cannot be pickled. None was sent.
+        """
+        chunks = [*pickle_chunks(items, self.items_added, False)]
+        functions, side_inputs = needs.refer(self.id)
+        for chunk in chunks:
+            split: InlineItems | BlockItems = chunk
+            data = [needs.code, *needs.shared]
+            if len(chunk.data) > INLINE_BYTES_MAX:
+                data.append(SharedBytes(chunk.data))
+                split = chunk.in_block(data[-1].refer(self.id))
+            for shared in data:
+                if shared.name not in self._data:
+                    self._data[shared.name] = shared
+            self._batches_added += 1
+            batch = LoopBatch(split, functions, side_inputs, item_s, data)
+            self._driver.call_soon(partial(self._scheduler.add, batch))
+        self.items_added += len(items)
+        return sum(len(chunk.data) for chunk in chunks)
+
+    def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
+        """Return the new outcomes; none if the time is over, or there was other news.
+
+        Raises:
+            MapReduceError: as :meth:`JobHandle.result`, after the outcomes before the bad item.
+        """
+        self._session.check_usable()
+        if self.latest.failure is not None:
+            raise self.fail(self.latest.failure)
+        if self._error is not None:
+            raise self._error
+        outcomes: list[ItemOutcomes] = []
+        news = self._driver.news
+        with suppress(Empty):
+            latest = news.get(timeout=timeout_s)
+            while not isinstance(latest, BaseException):
+                outcomes += latest.outcomes
+                self.latest = latest._replace(outcomes=())
+                latest = news.get_nowait()
+            self._error = latest
+        return outcomes
+
+    def unpickle(self, outcomes: ItemOutcomes) -> list[Any]:
+        """Return the results. Raises UserCodeError if they do not unpickle here."""
+        values: list[Any] = []
+        for _, part in read_result_lists(io.BytesIO(outcomes.results), self.id, unpickle_next):
+            values += part
+        return values
+
+    def fail(self, failure: Failure) -> Exception:
+        """End the loop as failed, and return the exception for that."""
+        from map_reduce.client.failures import to_exception
+
+        self._end("failed", failure)
+        return to_exception(failure)
+
+    def finish(self) -> PastJob | None:
+        """End the loop as done, and return its last state; None if it has ended before."""
+        return self._end("done", None)
+
+    def close(self) -> None:
+        """End the loop as cancelled, unless it has ended. This never waits."""
+        self._driver.close()
+
+    def _end(self, phase: str, failure: Failure | None) -> PastJob | None:
+        if self._driver.is_closing or not self._session.is_open:
+            return None
+        self._driver.close(phase, failure)
+        state = self._driver.last_state.get()
+        if state is not None and (state.failure is not None or state.tally.skipped):
+            from map_reduce.client.history import replay
+
+            calls = replay.list_failed_calls(state.failure, state.tally)
+            replay.store_for_replay(self.id, self._job, calls)
+        return state
+
+
+def _create_scheduler(terms: LoopTerms, limits: CallLimits | None) -> LoopScheduler:
+    if limits is None:
+        return BatchScheduler(terms, time.monotonic)
+    from map_reduce.loops.lanes import LaneScheduler
+
+    return LaneScheduler(terms, limits, time.monotonic)

@@ -1,0 +1,101 @@
+"""Describes a loop as a job, for the list of jobs, the dashboard and the history."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.jobs.scheduling.tasks import Attempt
+from map_reduce.loops.scheduler import LoopScheduler
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.jobs import ENDED, Progress
+from map_reduce.messages.loops import ShowLoop
+from map_reduce.messages.stages import StageProgress
+from map_reduce.messages.timeline import SLOW_TASKS_MAX, JobTasks, SlowTask
+from map_reduce.messages.work import Failure
+
+
+class LoopIdentity(NamedTuple):
+    """What does not change about a loop. ``length``: the number of its items, if it is known."""
+
+    job_id: str
+    name: str
+    title: str
+    owner: str
+    submitted_at_s: float
+    length: int | None
+
+
+def describe_loop(
+    identity: LoopIdentity,
+    scheduler: LoopScheduler,
+    hosts: int,
+    phase: str,
+    failure: Failure | None,
+) -> ShowLoop:
+    """Return the state of a loop that so many nodes have shown. A failure overrules ``phase``."""
+    ledger, timeline, now_s = scheduler.ledger, scheduler.figures.timeline, time.monotonic()
+    progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
+    tally = ledger.tally.shown()
+    if tally.records_skipped and not ledger.results:
+        tally = replace(tally, total_loss="records")
+    job = PastJob(
+        job_id=identity.job_id,
+        name=identity.name,
+        submitted_at_s=identity.submitted_at_s,
+        ended_at_s=0.0,
+        epoch=max(1, hosts),
+        progress=progress,
+        skipped=tally.records_skipped,
+        failure=failure,
+        tally=tally,
+        figures=scheduler.figures.summarise(len(scheduler.nodes), scheduler.slots),
+        owner=identity.owner,
+        title=identity.title,
+    )
+    if progress.phase != "map":
+        job = replace(job, timeline=timeline.brief(now_s))
+    running = [attempt for attempt in scheduler.attempts.values() if not attempt.waits]
+    oldest = heapq.nsmallest(SLOW_TASKS_MAX, running, key=attrgetter("since_s"))
+    slow = tuple(_describe_slow(attempt, now_s) for attempt in oldest)
+    bars = round(1000 * progress.elapsed_s), timeline.snapshot(running, now_s)
+    tasks = JobTasks(identity.job_id, job.epoch, *bars, slow, 0, "", (), 1)
+    return ShowLoop(job, tasks)
+
+
+def _describe_progress(
+    identity: LoopIdentity, scheduler: LoopScheduler, phase: str, now_s: float
+) -> Progress:
+    ledger, figures = scheduler.ledger, scheduler.figures
+    tasks = ledger.tasks_done, ledger.tasks_done + len(ledger)
+    elapsed_s, is_done = now_s - figures.timeline.began_s, phase == "done"
+    stage = StageProgress(
+        identity.name,
+        phase,
+        1.0 if is_done else ledger.items_done / identity.length if identity.length else 0.0,
+        *tasks,
+        records=ledger.items_done,
+        items=ledger.results if is_done else 0,
+        elapsed_s=elapsed_s,
+        has_calls=scheduler.calls is not None,
+        is_open=identity.length is None and not is_done,
+    )
+    return Progress(
+        phase,
+        *tasks,
+        records=ledger.items_done,
+        attempts_failed=figures.failed,
+        elapsed_s=elapsed_s,
+        stages=(stage,),
+        calls=None if phase in ENDED else scheduler.calls,
+    )
+
+
+def _describe_slow(attempt: Attempt, now_s: float) -> SlowTask:
+    id_, node = attempt.id, attempt.node.member.address
+    why = f"attempt {id_.number + 1}" if id_.number else ""
+    return SlowTask(id_.phase, id_.task, id_.first, node, now_s - attempt.since_s, None, None, why)

@@ -1,0 +1,60 @@
+"""Describes what nodes must know to run a user's functions, for jobs and for loops."""
+
+from __future__ import annotations
+
+import os
+
+from map_reduce.errors import ConfigError
+from map_reduce.job import Options
+from map_reduce.messages.base import SECONDS_MAX
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.work import TaskRules
+from map_reduce.pickling.buffers import without_buffers
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
+from map_reduce.util.environment import Secrets, known_secrets
+
+
+def check_placement(session: Session, options: Options) -> None:
+    """Raise ConfigError if the session's workers cannot be placed as the options say."""
+    if session.uses_engine and (options.workers_per_node or options.gpus_per_worker):
+        raise ConfigError(
+            "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
+            "by itself. Limit the engine's own workers, or run the job on a ring"
+        )
+
+
+def describe_imports(session: Session, pickled: bytes) -> bytes:
+    """Return ``Functions.imports`` for pickled functions."""
+    if session.is_private:
+        return slow_imports(without_buffers(pickled))
+    return b"" if session.is_embedded else digest_of_imports()
+
+
+def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
+    """Return the secrets in pickled functions that workers do not get with their environment."""
+    secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
+    if not secrets:
+        return ()
+    from map_reduce.util.secret_values import find_secrets  # late: many programs have no secret
+
+    return find_secrets(without_buffers(pickled), secrets)
+
+
+def make_task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskRules:
+    """Return the options as nodes get them."""
+    skip = options.skip
+    return TaskRules(
+        skips=skip is not None,
+        skips_max=-1 if skip is None or skip.up_to is None else skip.up_to,
+        skips_share_max=0.0 if skip is None or skip.share is None else float(skip.share),
+        timeout_s=min(float(options.timeout_s or 0.0), SECONDS_MAX),
+        memory_mb_max=options.memory_mb_max or 0,
+        backups=options.backups,
+        priority=float(options.priority),
+        result_ttl_s=float(options.result_ttl_s or 0.0),
+        profile=options.profile,
+        workers_per_node=options.workers_per_node or 0,
+        gpus_per_worker=options.gpus_per_worker,
+        avoided_nodes=avoided,
+    )

@@ -1,0 +1,159 @@
+"""Calls a user's function for records, on the event loop, until each has an outcome.
+
+    admitted ──▶ waiting for the rate ──▶ in flight ──▶ an outcome
+                        ▲                     │
+                        └─── backing off ◀────┘
+
+A record counts against the allowance until it has an outcome. So if a service fails, its records
+wait, and no further ones are begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+
+from map_reduce.counters import serve_call
+from map_reduce.execution.calls.backoff import choose_wait_s
+from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.invocation import Invoker
+from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
+from map_reduce.execution.calls.pacing import CHECK_S, Pacer
+from map_reduce.execution.calls.printing import collect_printed
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages.calls import Allowance, CallStatus
+
+RECORDS_PER_ROUND = 100
+"""After so many admissions, the calls get their turn on the event loop."""
+
+
+class Caller:
+    """Makes the calls of one attempt. A subclass decides which records are admitted, and takes
+    their outcomes. Only :meth:`status` is for other threads."""
+
+    def __init__(
+        self,
+        managed: ManagedFunction,
+        allowance: Allowance,
+        timeout_s: float,
+        tracker: ProgressTracker,
+        invoker: Invoker,
+        pacer: Pacer,
+    ) -> None:
+        self.beats = 0
+        self._managed = managed
+        self._timeout_s = timeout_s
+        self._tracker = tracker
+        self._invoker = invoker
+        self._pacer = pacer
+        self._allowance = allowance, time.monotonic()
+        self._admitted: set[asyncio.Task[None]] = set()
+        self._in_flight = self._waiting = self._started = self._retried = 0
+        self._changed = asyncio.Event()
+        self._is_ending = False
+
+    def status(self) -> CallStatus:
+        allowance = self._allowance[0]  # first: the numbers that follow must not be older
+        started = self._started  # so a record that waits is not one of these calls
+        admitted = len(self._admitted)
+        return CallStatus(
+            allowance,
+            admitted=admitted,
+            in_flight=self._in_flight,
+            waiting=self._waiting,
+            wanted=admitted + self._count_admissible(),
+            started=started,
+            retried=self._retried,
+            beats=self.beats,
+        )
+
+    def wake(self) -> None:
+        """Look again whether a record can be admitted."""
+        self._changed.set()
+
+    def end(self) -> None:
+        """Begin no further call."""
+        self._is_ending = True
+        self.wake()
+
+    def _count_admissible(self) -> int:
+        """How many further records it would admit if its allowance permitted that."""
+        raise NotImplementedError
+
+    def _deliver(self, call: RecordCall) -> None:
+        """Take a record that has its outcome."""
+        raise NotImplementedError
+
+    def _fail(self, error: BaseException) -> None:
+        """Take an error after which the calls cannot go on."""
+        raise NotImplementedError
+
+    @property
+    def _has_share(self) -> bool:
+        return len(self._admitted) < self._allowance[0].calls
+
+    async def _await_change(self) -> None:
+        timer = asyncio.get_running_loop().call_later(CHECK_S, self.wake)
+        await asyncio.sleep(0)  # an event that is set would let no other task run
+        await self._changed.wait()
+        self._changed.clear()
+        timer.cancel()
+
+    def _begin(self, call: RecordCall) -> None:
+        task = asyncio.ensure_future(self._complete(call))
+        self._admitted.add(task)
+        task.add_done_callback(self._release)
+
+    def _release(self, task: asyncio.Task[None]) -> None:
+        self._admitted.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._fail(error)
+        self.wake()
+
+    async def _complete(self, call: RecordCall) -> None:
+        """Call the function for a record until it has an outcome."""
+        managed = self._managed
+        arguments = tuple(call.item) if managed.spreads else (call.item,)
+        collect_printed(call.printed)
+        for number in itertools.count(1):
+            await self._await_turn()
+            if self._is_ending or self._tracker.is_stopped:
+                return
+            call.counters = {}
+            serve_call(call.counters, call.tell_origin)
+            if call.set_seeds is not None:
+                call.set_seeds()
+            self._in_flight += 1
+            self._started += 1
+            self._retried += number > 1
+            try:
+                returned = await self._invoker.call(managed.function, arguments, self._timeout_s)
+            finally:
+                self._in_flight -= 1
+            call.conclude(*returned)
+            if call.error is None or (wait_s := self._retry_wait_s(call.error, number)) is None:
+                break
+            await asyncio.sleep(wait_s)
+        self._deliver(call)
+
+    async def _await_turn(self) -> None:
+        self._waiting += 1
+        try:
+            await self._pacer.await_turn(self._usable_allowance)
+        finally:
+            self._waiting -= 1
+
+    def _usable_allowance(self) -> tuple[Allowance, float]:
+        """Return the allowance and its time. If its total is used up, it permits no call."""
+        allowance, arrived_s = self._allowance
+        if allowance.total is not None and self._started >= allowance.total:
+            return Allowance(rate_per_s=0.0), arrived_s
+        return allowance, arrived_s
+
+    def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
+        """Return how long to wait before the next call; None if there is none."""
+        retry = self._managed.retry
+        if retry is None or failures >= retry.attempts or is_about_the_job(error):
+            return None
+        return choose_wait_s(retry, failures, error) if retry.covers(error) else None

@@ -1,0 +1,128 @@
+"""Runs the calls of ``server.executor`` in a worker. ``client/items/packing.py`` makes them.
+
+Each call has its own copy of its function and arguments, and each outcome is a pickle of its own.
+So a call that raises, or that cannot be unpickled, does not affect the others in its batch. Only
+plain values, such as numbers and texts, travel as they are.
+"""
+
+from __future__ import annotations
+
+import io
+import mmap
+import pickle
+import traceback
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any
+
+from map_reduce import pickling
+from map_reduce.errors import UserCodeError
+from map_reduce.execution.error_text import format_error
+from map_reduce.pickling.exceptions import pickle_exception
+from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
+from map_reduce.util.running_task import running_task
+
+PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
+
+Buffers = list[bytes | str]
+"""The buffers of a pickle, or the names of their files."""
+
+PackedFunction = tuple[bytes | str, Buffers, bool]
+"""A pickle or the name of its file, and whether one copy can serve all calls."""
+
+PackedCall = tuple[PackedFunction, tuple[Any, ...] | list[Any]]
+"""A function, and either its plain arguments, or a list: the pickle of its arguments and keywords,
+its buffers, and whether it continues the function's pickle, whose objects it can then refer to."""
+
+CallOutcome = Any
+"""A plain result, or a tuple: the pickled result or exception, and an exception's traceback."""
+
+_reusable: dict[bytes | str, Callable[..., Any]] = {}
+
+
+def count_call_bytes(call: PackedCall) -> int:
+    """Return about how many bytes a call takes in its batch."""
+    (function, buffers, _), arguments = call
+    parts = arguments if type(arguments) is tuple else (arguments[0], *arguments[1])
+    return sum(len(part) for part in (function, *buffers, *parts) if type(part) in (bytes, str))
+
+
+def find_definition(token: Hashable) -> Any:
+    """Stands in pickles for a function, class or module that has come with the job's functions."""
+    raise pickle.UnpicklingError("only the worker of an executor can load this call")
+
+
+def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
+    """Make one call. Whatever goes wrong is part of the outcome."""
+    packed, arguments = call
+    function = _reusable.get(packed[0]) if packed[2] else None
+    keywords: dict[str, Any] = {}
+    if function is None or type(arguments) is list:
+        try:
+            function, arguments, keywords = _load_call(definitions, call, function)
+        except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
+            problem = f"has {MANAGER_OBJECT}" if is_from_manager(error) else "cannot be unpickled"
+            return _failed(error, f"in the worker, an argument of the call {problem}")
+    try:
+        result = function(*arguments, **keywords)
+    except BaseException as error:  # noqa: BLE001  it belongs to the call's future
+        return _failed(error)
+    if type(result) in PLAIN_TYPES:
+        return result
+    try:
+        return pickling.dumps(result), ""
+    except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
+        return _failed(error, "the result of the call cannot be pickled")
+
+
+def _load_call(
+    definitions: Mapping[Hashable, Any], call: PackedCall, function: Any
+) -> tuple[Callable[..., Any], Any, dict[str, Any]]:
+    """Return the function, the arguments and the keywords. ``function``: it, if it is known."""
+    (source, buffers, is_reusable), arguments = call
+    if type(arguments) is list and arguments[2]:
+        both = _CallUnpickler(_read(source) + arguments[0], buffers + arguments[1], definitions)
+        return both.load(), *both.load()
+    if function is None:
+        function = _CallUnpickler(_read(source), buffers, definitions).load()
+        if is_reusable:
+            _reusable.clear()
+            _reusable[source] = function
+    if type(arguments) is tuple:
+        return function, arguments, {}
+    return function, *_CallUnpickler(arguments[0], arguments[1], definitions).load()
+
+
+def _read(source: bytes | str) -> bytes:
+    return source if isinstance(source, bytes) else running_task().shared_files[source].read_bytes()
+
+
+class _CallUnpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, buffers: Buffers, definitions: Mapping[Hashable, Any]) -> None:
+        super().__init__(io.BytesIO(data), buffers=map(_open_buffer, buffers))
+        self._definitions = definitions
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return self._definitions.__getitem__ if found is find_definition else found
+
+
+def _open_buffer(buffer: bytes | str) -> Any:
+    """Return memory that only this call can change: a file is mapped copy-on-write."""
+    if isinstance(buffer, bytes):
+        return bytearray(buffer)
+    with open(running_task().shared_files[buffer], "rb") as file:
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+
+
+def _failed(error: BaseException, problem: str = "") -> CallOutcome:
+    """``problem``: what has gone wrong, unless the function itself has raised the error."""
+    assert error.__traceback__ is not None
+    text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next))
+    if problem:
+        data = pickle.dumps(UserCodeError(f"{problem} ({format_error(error)})"))
+    elif isinstance(error, SystemExit):
+        is_plain = isinstance(error.code, int | None)
+        data = pickle.dumps(SystemExit(error.code if is_plain else str(error)))
+    else:
+        data = pickle_exception(error) or pickle.dumps(UserCodeError(format_error(error)))
+    return data, text

@@ -1,0 +1,183 @@
+"""Schedules the batches of a loop without limits for calls.
+
+1. The first task that waits goes to the node with the fewest attempts for its slots. A node has up
+   to ``BATCHES_PER_SLOT`` for each, so that its workers never wait for the script.
+2. A node's queue stays in the order of the items: attempts that wait there are withdrawn for an
+   earlier task. They are also withdrawn if another node has a free slot.
+3. An attempt whose items are far slower than expected gives the rest back. That is cut into parts
+   by the new pace.
+4. Failures are judged as in a job (``jobs/scheduling/retries.py``). If a task fails for good, its
+   items before the failed one run again, since their results were lost with the attempt.
+5. If the loop asks for backups and a slot is free, a slow task is started on a second node.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from operator import attrgetter
+
+from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
+from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, NewsItem
+from map_reduce.messages.work import HEAVY_S, AttemptId, Failed, MapOutput, MapWork, Rest
+
+BATCHES_PER_SLOT = 4
+
+PATIENCE = 4
+"""Items can take so many times as long as expected before their attempt gives the rest back."""
+
+PART_S = 0.05
+"""About how long a part of such a rest takes, besides a round trip."""
+
+BACKUP_AFTER_S, BACKUP_AFTER_TIMES = 1.0, 3
+"""A task is slow after this time, and after so many times that of the latest one."""
+
+
+class BatchScheduler(LoopScheduler):
+    """Gives batches of items to any free slots."""
+
+    def __init__(self, terms: LoopTerms, now_s: Callable[[], float]) -> None:
+        super().__init__(terms, now_s)
+        self._withdrawing: set[AttemptId] = set()  # a node does not answer if it is too late
+        self._rest_item_s: dict[int, float] = {}  # of batches that were slower than expected
+        self._task_s = 0.0
+
+    @property
+    def batches_wanted(self) -> int:
+        return BATCHES_PER_SLOT * max(1, self.slots)
+
+    def note_news(self, member: Member, news: NewsItem) -> None:
+        assert isinstance(news, BatchEnded | BatchShortened | BatchWithdrawn)
+        if (attempt := self.attempts.get(news.attempt)) is None:  # it was stopped
+            return
+        task = attempt.task
+        assert isinstance(task, MapTask)
+        if isinstance(news, BatchShortened):
+            self._shorten(attempt, task, news.rest)
+        elif isinstance(news, BatchWithdrawn):
+            self._end(attempt, "")
+            self._requeue(task)
+        else:
+            outcome = news.outcome
+            assert isinstance(outcome, MapOutput | Failed)
+            if outcome.rest is not None:
+                self._shorten(attempt, task, outcome.rest)
+            if isinstance(outcome, Failed):
+                self._on_failure(attempt, task, outcome)
+            else:
+                self._on_output(attempt, task, outcome)
+
+    def tick(self) -> None:
+        if not self._terms.rules.backups or self.ledger.peek() is not None:
+            return
+        slow_s = max(BACKUP_AFTER_S, BACKUP_AFTER_TIMES * self._task_s)
+        for attempt in [*self.attempts.values()]:
+            task = attempt.task
+            assert isinstance(task, MapTask)
+            is_slow = not attempt.waits and self._now_s() - attempt.since_s > slow_s
+            if is_slow and len(task.attempts) == 1 and self.ledger.tasks_done:
+                others = (node for node in self._choose_nodes(task) if node is not attempt.node)
+                if (free := next((node for node in others if node.queued < 0), None)) is not None:
+                    self._start(task, free)
+
+    def _assign(self) -> None:
+        while self.nodes and (task := self.ledger.peek()) is not None:
+            node = min(self._choose_nodes(task), key=attrgetter("load"))
+            if node.queued >= 0:
+                self._withdraw([a for a in node.attempts.values() if a.task.place > task.place])
+            if node.load >= BATCHES_PER_SLOT:
+                return
+            self.ledger.pop()
+            self._start(task, node)
+        if len(self.nodes) > 1:
+            self._fill_free_slots()
+
+    def _fill_free_slots(self) -> None:
+        free = [node for node in self.nodes.values() if node.queued < 0]
+        if not (room := -sum(node.queued for node in free if node.rest_until_s <= self._now_s())):
+            return
+        waiting = [a for a in self.attempts.values() if a.waits and not a.task.avoid]
+        self._withdraw(waiting[-room:])
+
+    def _withdraw(self, attempts: list[Attempt]) -> None:
+        for attempt in attempts:
+            if attempt.id not in self._withdrawing:
+                self._withdrawing.add(attempt.id)
+                self._stop(attempt, if_waiting=True)
+
+    def _start(self, task: MapTask, node: NodeState) -> None:
+        batch = self.ledger.batches[task.index]
+        item_s = self._rest_item_s.get(task.index, batch.item_s)
+        if task.index in self._rest_item_s and not task.attempts_begun:
+            self.ledger.divide(task, task.first + math.ceil((PART_S + self.round_trip_s) / item_s))
+        id_ = AttemptId(self._terms.job_id, "map", task.index, task.attempts_begun, 1, task.first)
+        patience_s = PATIENCE * item_s or HEAVY_S
+        work = MapWork(batch.split, 1, first=task.first, last=task.last, patience_s=patience_s)
+        careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
+        task.attempts_begun += 1
+        task.attempts += (self._begin(id_, task, node, work, careful=careful),)
+
+    def _end(self, attempt: Attempt, kind: str) -> None:
+        super()._end(attempt, kind)
+        self._withdrawing.discard(attempt.id)
+        task = attempt.task
+        task.attempts = tuple(other for other in task.attempts if other is not attempt)
+
+    def _abandon(self, attempt: Attempt) -> list[MapTask]:
+        assert isinstance(attempt.task, MapTask)
+        self._end(attempt, "stopped")
+        self._requeue(attempt.task)
+        return [attempt.task]
+
+    def _requeue(self, task: MapTask) -> None:
+        if not task.attempts:
+            self.ledger.put_back(task)
+
+    def _stop_all(self, attempts: list[Attempt]) -> None:
+        for attempt in attempts:
+            self._stop(attempt)
+            self._end(attempt, "" if attempt.waits else "stopped")
+
+    def _shorten(self, attempt: Attempt, task: MapTask, rest: Rest) -> None:
+        if self.ledger.divide(task, rest.first) is not None:
+            self._rest_item_s[task.index] = max(rest.record_s, 1e-9)
+            self._stop_all([other for other in task.attempts if other is not attempt])
+
+    def _on_output(self, attempt: Attempt, task: MapTask, output: MapOutput) -> None:
+        attempt.node.refusals, self._task_s = 0, output.counts.wall_s
+        self._end(attempt, "map")
+        self._stop_all([*task.attempts])
+        self.figures.add(output.counts)
+        self.ledger.complete(task, output)
+        if task.index not in self.ledger.batches:
+            self._rest_item_s.pop(task.index, None)
+
+    def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
+        self._end(attempt, "failed")
+        if (failure := self._judge(attempt, failed)) is None:
+            self._requeue(task)
+            return
+        self._stop_all([*task.attempts])
+        task.endings = ()
+        if failed.suspect is not None:
+            rest = self.ledger.divide(task, failed.record)
+        elif failed.retry:
+            rest = None
+        else:  # a result cannot be pickled: both halves run again, and one of them fails again
+            end = min(failed.record + 1, task.end or 0)
+            self.ledger.divide(task, end)
+            if self.ledger.divide(task, (task.first + end) // 2) is not None:
+                self.ledger.put_back(task)
+                return
+            rest = None
+        if rest is not None:
+            self.ledger.put_back(task)
+        self.ledger.fail(failure, (rest or task).place)
+        unwanted = []
+        for other in self.attempts.values():
+            assert isinstance(other.task, MapTask)
+            if not self.ledger.is_open(other.task):
+                unwanted.append(other)
+        self._stop_all(unwanted)

@@ -1,0 +1,92 @@
+"""Shows loops to people as jobs.
+
+The script of a loop tells its state to one node: the first at the place of the loop's id, which is
+also the first that clients ask for a job. That node answers in place of a master.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+
+from msgspec.structs import replace
+
+from map_reduce.jobs.scheduling.job_failures import cancelled
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import ENDED, JobStatus
+from map_reduce.messages.loops import ShowLoop
+from map_reduce.messages.nodes import JobLine
+from map_reduce.messages.timeline import JobTasks
+
+CANCELLED_S_MAX = 10.0
+"""How long somebody who has cancelled a loop can still ask for its state."""
+
+COUNTERS_LISTED = 5
+
+
+class LoopBoard:
+    """The loops that one node shows. Safe to use from many threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._shown: dict[str, ShowLoop] = {}
+        self._cancelled: dict[str, tuple[ShowLoop, float]] = {}  # with the time of their end
+
+    def show(self, job_id: str, state: ShowLoop) -> None:
+        with self._lock:
+            self._shown[job_id] = replace(state, job=replace(state.job, job_id=job_id))
+
+    def end(self, job_id: str, reason: str) -> PastJob | None:
+        """Stop showing a loop, and return its entry for the history; None if it is not shown here.
+        Unless its script has said that it has ended, it counts as cancelled."""
+        with self._lock:
+            if (state := self._shown.pop(job_id, None)) is None:
+                return None
+            job = replace(state.job, ended_at_s=time.time())
+            if job.progress.phase not in ENDED:
+                progress = replace(job.progress, phase="cancelled", calls=None)
+                job = replace(job, progress=progress, failure=cancelled(reason))
+                self._cancelled[job_id] = replace(state, job=job), time.monotonic()
+        return job
+
+    def lines(self) -> tuple[JobLine, ...]:
+        with self._lock:
+            jobs = [state.job for state in self._shown.values()]
+        return tuple(
+            JobLine(
+                job.job_id,
+                job.name,
+                job.progress,
+                job.tally.counters[:COUNTERS_LISTED],
+                job.skipped,
+                job.epoch,
+                owner=job.owner,
+                title=job.title,
+            )
+            for job in jobs
+        )
+
+    def status(self, job_id: str, me: Member) -> JobStatus | None:
+        """Return the status of a loop that is shown here. Only its script gets its results."""
+        if (state := self._find(job_id)) is None:
+            return None
+        job = state.job
+        status = JobStatus(job_id, job.name, job.progress, (), 0, job.failure, me, job.tally)
+        return replace(
+            status, epoch=job.epoch, figures=job.figures, owner=job.owner, title=job.title
+        )
+
+    def has(self, job_id: str) -> bool:
+        return self._find(job_id) is not None
+
+    def tasks(self, job_id: str) -> JobTasks | None:
+        state = self._find(job_id)
+        return None if state is None else state.tasks
+
+    def _find(self, job_id: str) -> ShowLoop | None:
+        with self._lock:
+            since_s = time.monotonic() - CANCELLED_S_MAX
+            self._cancelled = {id_: end for id_, end in self._cancelled.items() if end[1] > since_s}
+            ended = self._cancelled.get(job_id)
+            return self._shown.get(job_id) if ended is None else ended[0]

@@ -1,0 +1,68 @@
+"""Adds up what the attempts of a loop have cost, for its report and its timeline."""
+
+from __future__ import annotations
+
+import msgspec
+
+from map_reduce.jobs.scheduling.tasks import Attempt
+from map_reduce.jobs.scheduling.timeline import TimelineRecorder
+from map_reduce.loops.ledger import LoopLedger
+from map_reduce.messages.jobs import Figures, Spread
+from map_reduce.messages.work import Counts
+
+SPANS_MAX = 600
+"""The script sends its timeline to a node again and again."""
+
+SAMPLED_TIMES_MAX = 1000
+
+
+class LoopFigures:
+    """The costs of one loop so far."""
+
+    def __init__(self, began_s: float) -> None:
+        self.timeline = TimelineRecorder(began_s, spans_max=SPANS_MAX)
+        self.attempts = self.failed = self.calls_started = self.calls_retried = 0
+        self._sums = dict.fromkeys(Counts.__struct_fields__, 0.0)
+        self._times: list[float] = []  # of every ``_step``-th attempt that counts
+        self._step, self._counted, self._longest_s = 1, 0, 0.0
+
+    def note_attempt(self, attempt: Attempt, kind: str, now_s: float) -> None:
+        self.attempts += 1
+        self.failed += kind == "failed"
+        if not attempt.waits:
+            self.timeline.ended(attempt, kind, now_s)
+
+    def mark(self, now_s: float, ledger: LoopLedger, attempts: int, slots: int) -> None:
+        """Note the loop's progress, if that is due."""
+        if now_s >= self.timeline.next_mark_s:
+            done = ledger.items_done, int(self._sums["bytes_in"]), ledger.tasks_done
+            self.timeline.mark(now_s, *done, min(attempts, slots))
+
+    def add(self, counts: Counts) -> None:
+        """Add the work of an attempt that counts."""
+        for name, value in zip(self._sums, msgspec.structs.astuple(counts), strict=True):
+            self._sums[name] += value
+        if not self._counted % self._step:
+            self._times.append(counts.wall_s)
+        if len(self._times) > SAMPLED_TIMES_MAX:
+            self._times, self._step = self._times[::2], 2 * self._step
+        self._counted += 1
+        self._longest_s = max(self._longest_s, counts.wall_s)
+
+    def summarise(self, nodes: int, slots: int) -> Figures:
+        sums, times = self._sums, sorted(self._times) or [0.0]
+        return Figures(
+            cpu_s=sums["user_s"],
+            watched_s=sums["watched_s"],
+            in_user_code_s=sums["in_user_code_s"],
+            input_bytes=int(sums["bytes_in"]),
+            nodes=nodes,
+            slots=slots,
+            attempts=self.attempts,
+            repeated=self.attempts - self._counted,
+            map_s=Spread(self._counted, sums["wall_s"], times[len(times) // 2], self._longest_s),
+            reading_s=sums["reading_s"],
+            grouping_s=sums["grouping_s"],
+            calls_started=self.calls_started,
+            calls_retried=self.calls_retried,
+        )

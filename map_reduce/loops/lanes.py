@@ -1,0 +1,319 @@
+"""Schedules the items of a loop with a concurrency, a rate, retries or a limit on all calls.
+
+Each batch has one item. The items go to *lanes* (``execution/loops/lane.py``), which share the
+limits as the attempts of a job's stage do (``jobs/scheduling/call_shares.py``).
+
+1. While items wait, lanes are opened: one for each slot, and at most one for each call in flight.
+2. A lane gets items once it has begun: those that it can call at once, and enough further ones that
+   it never waits for the script. If another lane has nothing to do, these are recalled.
+3. Items that a lane has not answered at its end wait again.
+4. A crash cannot be traced while calls run side by side. So an item that has met two crashes goes
+   to a *careful* lane, which gets one item at a time.
+5. If no lane suits the first item that waits, the others end for lack of items, and make room.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.errors import BadRecordsError, TaskTimeoutError, WorkerDiedError
+from map_reduce.jobs.scheduling.call_budget import CallBudget
+from map_reduce.jobs.scheduling.call_shares import CallShares
+from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
+from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.messages.calls import (
+    Allowance,
+    CallLimits,
+    CallProgress,
+    CallStatus,
+    CallWork,
+    FailureStreak,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
+from map_reduce.messages.loops import BatchEnded, LaneStatus, NewsItem
+from map_reduce.messages.orders import AllowCalls
+from map_reduce.messages.tally import Suspect, Tally
+from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
+
+CRASHES_UNTRACED = 2
+
+AHEAD_S, AHEAD_ROUND_TRIPS = 0.02, 3
+"""A lane has the items for this time and so many round trips."""
+
+FEED_ITEMS_MAX = 256
+"""Of one order."""
+
+PACE_S = 0.5
+"""About the time over which the pace of answers and calls is measured."""
+
+_UNTRACED = (WorkerDiedError.__name__, TaskTimeoutError.__name__)
+
+
+class _OpenLane(msgspec.Struct, eq=False):
+    """A lane, as its script knows it.
+
+    Attributes:
+        items: those without an answer, by their numbers.
+        answered: how many answers have come since the last tick.
+    """
+
+    attempt: Attempt
+    is_careful: bool
+    status: CallStatus
+    calls: int  # of its latest allowance
+    items: dict[int, MapTask] = msgspec.field(default_factory=dict)
+    takes_items: bool = False
+    answered: int = 0
+    answers_per_s: float = 0.0
+
+    @property
+    def load(self) -> float:
+        return len(self.items) / max(1, self.calls)
+
+
+class LaneScheduler(LoopScheduler):
+    """Gives single items to lanes, and divides the limits among these."""
+
+    def __init__(self, terms: LoopTerms, limits: CallLimits, now_s: Callable[[], float]) -> None:
+        super().__init__(terms, now_s)
+        self._limits = limits
+        self._shares = CallShares(limits, 1, terms.lease_s, can_change=True)
+        self._budget = None if limits.calls_max is None else CallBudget(limits)
+        self._lanes: dict[AttemptId, _OpenLane] = {}
+        self._lanes_opened = 0
+        self._crashes: Counter[int] = Counter()  # that the items of these batches have met
+        self._streak, self._streak_since_s = FailureStreak(), 0.0
+        self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
+
+    @property
+    def batches_wanted(self) -> int:
+        at_once = self._limits.concurrency or max(1, self.slots)
+        return 2 * at_once + sum(map(self._count_ahead, self._lanes.values()))
+
+    @property
+    def calls(self) -> CallProgress:
+        statuses, figures = [lane.status for lane in self._lanes.values()], self.figures
+        in_flight = sum(status.in_flight for status in statuses)
+        waiting = sum(status.waiting for status in statuses)
+        totals = figures.calls_started, figures.calls_retried
+        return CallProgress(self._calls_per_s, in_flight, waiting, *totals)
+
+    def note_news(self, member: Member, news: NewsItem) -> None:
+        assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded)
+        if isinstance(news, LaneAnswers):
+            self._on_answers(self._lanes[news.lane], news)
+        elif isinstance(news, BatchEnded):
+            assert isinstance(news.outcome, MapOutput | Failed)
+            self._on_end(self._lanes[news.attempt], news.outcome)
+        elif (lane := self._lanes.get(news.lane)) is not None:
+            self._on_status(lane, news.status)
+            self._rebalance()
+
+    def tick(self) -> None:
+        now_s, lanes = self._now_s(), self._lanes.values()
+        if (passed_s := now_s - self._ticked_s) > 0:
+            weight, calls = min(1.0, passed_s / PACE_S), self.figures.calls_started
+            recent_per_s = (calls - self._ticked_calls) / passed_s
+            self._calls_per_s += weight * (recent_per_s - self._calls_per_s)
+            self._ticked_s, self._ticked_calls = now_s, calls
+            for lane in lanes:
+                lately_per_s = lane.answers_per_s * (1 - weight)
+                lane.answers_per_s, lane.answered = max(lately_per_s, lane.answered / passed_s), 0
+        for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
+            self._on_status(lane, lane.status)
+        self._rebalance()
+        if self.ledger.peek() is None and any(one.takes_items and not one.items for one in lanes):
+            self._recall()
+
+    def _assign(self) -> None:
+        feeds: dict[_OpenLane, list[LaneItem]] = {}
+        while (task := self.ledger.peek()) is not None:
+            if task.known_bad:
+                self._leave_out(task, task.known_bad[0])
+                continue
+            if (lane := self._choose_lane(task)) is None:
+                self._open_lanes(task)
+                break
+            self.ledger.pop()
+            split = self.ledger.batches[task.index].split
+            lane.items[split.first_index] = task
+            feeds.setdefault(lane, []).append(LaneItem(split, len(task.endings)))
+        for lane, items in feeds.items():
+            for first in range(0, len(items), FEED_ITEMS_MAX):
+                feed = FeedLane(lane.attempt.id, tuple(items[first : first + FEED_ITEMS_MAX]))
+                self._order(lane.attempt.node, feed)
+
+    def _choose_lane(self, task: MapTask) -> _OpenLane | None:
+        is_suspect = self._is_suspect(task)
+        lanes = [
+            lane
+            for lane in self._lanes.values()
+            if lane.takes_items and lane.is_careful == is_suspect and self._has_room(lane)
+        ]
+        if task.avoid:
+            nodes = self._choose_nodes(task)
+            lanes = [lane for lane in lanes if lane.attempt.node in nodes]
+        return min(lanes, key=attrgetter("load"), default=None)
+
+    def _is_suspect(self, task: MapTask) -> bool:
+        return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
+
+    def _has_room(self, lane: _OpenLane) -> bool:
+        room = 1 if lane.is_careful else 2 * max(1, lane.calls) + self._count_ahead(lane)
+        return len(lane.items) < room
+
+    def _count_ahead(self, lane: _OpenLane) -> int:
+        return int(lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * self.round_trip_s))
+
+    def _count_missing_lanes(self, task: MapTask) -> int:
+        free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
+        items: float = len(self.ledger)
+        if not self._lanes_opened:  # the first lane must not get the shares of all
+            items = self._terms.length or math.inf
+        wanted = min(items, self._limits.concurrency or math.inf)
+        return int(max(0, min(free, wanted - len(self._lanes))))
+
+    def _open_lanes(self, task: MapTask) -> None:
+        now_s, budget, is_careful = self._now_s(), self._budget, self._is_suspect(task)
+        for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
+            node = min(self._choose_nodes(task), key=attrgetter("load"))
+            id_ = AttemptId(self._terms.job_id, "map", self._lanes_opened, 0)
+            self._lanes_opened += 1
+            self._reserve()
+            total = None if budget is None else budget.begin(id_, openings)
+            allowance = self._shares.begin(id_, openings, now_s, total)
+            work = LaneWork(CallWork(self._limits, allowance))
+            attempt = self._begin(id_, task, node, work, careful=is_careful)
+            self._lanes[id_] = _OpenLane(
+                attempt, is_careful, CallStatus(allowance), allowance.calls
+            )
+
+    def _reserve(self) -> None:
+        """Nobody takes a loop over, so a reservation needs no record."""
+        lanes = max(1, min(self.slots, self._limits.concurrency or self.slots))
+        if self._budget is not None and (calls := self._budget.plan_reservation(lanes)):
+            self._budget.reserved = calls
+
+    def _on_status(self, lane: _OpenLane, status: CallStatus) -> None:
+        id_, total = lane.attempt.id, None
+        self._count_calls(lane, status.started, status.retried)
+        lane.status = replace(status, started=lane.status.started, retried=lane.status.retried)
+        if self._budget is not None:
+            self._reserve()
+            total = self._budget.note(id_, status, is_current=self._shares.is_current(id_, status))
+        if (allowance := self._shares.note(id_, status, self._now_s(), total)) is not None:
+            self._allow(lane, allowance)
+
+    def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
+        known = lane.status
+        started, retried = max(started, known.started), max(retried, known.retried)
+        self.figures.calls_started += started - known.started
+        self.figures.calls_retried += retried - known.retried
+        lane.status = replace(known, started=started, retried=retried)
+
+    def _rebalance(self) -> None:
+        task = self.ledger.peek()
+        missing = 0 if task is None else self._count_missing_lanes(task)
+        for id_, allowance in self._shares.rebalance(missing, self._now_s()):
+            self._allow(self._lanes[id_], allowance)
+        if self._budget is not None and (failure := self._budget.verdict()) is not None:
+            self.ledger.fail(failure)
+
+    def _allow(self, lane: _OpenLane, allowance: Allowance) -> None:
+        lane.calls = allowance.calls
+        self._order(lane.attempt.node, AllowCalls(lane.attempt.id, 1, allowance))
+
+    def _recall(self) -> None:
+        for lane in self._lanes.values():
+            if len(lane.items) > lane.calls:
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
+
+    def _on_answers(self, lane: _OpenLane, news: LaneAnswers) -> None:
+        lane.takes_items = not news.is_closing
+        lane.answered += len(news.answers)
+        self.ledger.count(news.tally)
+        for number in news.given_back:
+            self.ledger.put_back(lane.items.pop(number))
+        for answer in news.answers:
+            task, outcome = lane.items.pop(answer.number), answer.outcome
+            if not self.ledger.is_open(task):
+                continue
+            if isinstance(outcome, Failed):
+                self._on_failure(lane.attempt.node, task, outcome)
+            else:
+                self._complete(task, outcome)
+
+    def _complete(self, task: MapTask, output: MapOutput) -> None:
+        self._crashes.pop(task.index, None)
+        self.ledger.complete(task, output)
+        if output.streak is None:
+            self._streak = FailureStreak() if self._streak.failures else self._streak
+            return
+        known, now_s = self._streak, self._now_s()
+        self._streak_since_s = self._streak_since_s if known.failures else now_s
+        sums = known.failures + 1, known.outages + output.streak.outages
+        self._streak = FailureStreak(0, *sums, output.streak.error)
+        if self._streak.is_too_long(self._limits.concurrency, now_s - self._streak_since_s):
+            self.ledger.fail(Failure(BadRecordsError.__name__, self._streak.describe()))
+
+    def _leave_out(self, task: MapTask, suspect: Suspect) -> None:
+        """Answer for an item that has ended earlier attempts."""
+        kind = suspect.cause or "Error"
+        bad, number = replace(suspect.bad, kind=kind), self.ledger.number_of(task)
+        tally = Tally((), 1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
+        self._complete(task, MapOutput("", (), Counts(records_in=1), tally))
+
+    def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
+        id_ = AttemptId(self._terms.job_id, "map", task.index, len(task.endings))
+        if (failure := self._judge(Attempt(id_, task, node, self._now_s()), failed)) is None:
+            self.ledger.put_back(task)
+        else:
+            self.ledger.fail(failure, task.place)
+            self._recall()
+
+    def _on_end(self, lane: _OpenLane, outcome: MapOutput | Failed) -> None:
+        started = outcome.calls_started if isinstance(outcome, Failed) else None
+        if isinstance(outcome, MapOutput):
+            started = outcome.counts.calls_started
+            self._count_calls(lane, started, outcome.counts.calls_retried)
+            self.figures.add(outcome.counts)
+        if self._budget is not None and started is not None:
+            self._budget.settle(lane.attempt.id, started)
+        tasks = self._close(lane, "failed" if isinstance(outcome, Failed) else "map", may_run=False)
+        if isinstance(outcome, Failed):
+            self._blame(lane, tasks, outcome)
+        for task in tasks:
+            self.ledger.put_back(task)
+
+    def _blame(self, lane: _OpenLane, tasks: list[MapTask], outcome: Failed) -> None:
+        """Count the failure of a lane against items. One that is judged is taken from ``tasks``."""
+        if tasks and not lane.is_careful and outcome.failure.kind in _UNTRACED:
+            self._crashes.update(task.index for task in tasks)
+        elif tasks:
+            self._on_failure(lane.attempt.node, tasks.pop(0), outcome)
+        elif (first := self.ledger.peek()) is not None:  # such as if the functions do not load
+            self.ledger.pop()
+            self._on_failure(lane.attempt.node, first, replace(outcome, suspect=None))
+
+    def _abandon(self, attempt: Attempt) -> list[MapTask]:
+        tasks = self._close(self._lanes[attempt.id], "stopped", may_run=True)
+        for task in tasks:
+            self.ledger.put_back(task)
+        return tasks
+
+    def _close(self, lane: _OpenLane, kind: str, *, may_run: bool) -> list[MapTask]:
+        """Forget a lane. Returns its open tasks, in order."""
+        id_ = lane.attempt.id
+        del self._lanes[id_]
+        self._end(lane.attempt, kind)
+        self._shares.end(id_, self._now_s(), may_run=may_run)
+        if self._budget is not None:
+            self._budget.forget(id_)
+        return [task for _, task in sorted(lane.items.items()) if self.ledger.is_open(task)]

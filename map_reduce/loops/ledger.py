@@ -1,0 +1,151 @@
+"""Keeps the items of a loop until each has its one outcome.
+
+Items come in batches. Each batch begins as one task, and is divided like a split of a job. The
+first outcome of a task counts. A task that has failed for good fails the loop, but only when all
+items before it have their results.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from map_reduce.jobs.scheduling.tally import NO_TALLY, JobTally
+from map_reduce.jobs.scheduling.tasks import MapTask
+from map_reduce.messages.splits import BlockItems, InlineItems
+from map_reduce.messages.tally import BadRecord, Tally
+from map_reduce.messages.work import Failure, Functions, MapOutput, SideInput
+
+TaskPlace = tuple[int, int]
+"""The number of a task's batch, and that of its first item there."""
+
+
+class LoopBatch(NamedTuple):
+    """Neighbouring items, and what a worker needs to map them.
+
+    Attributes:
+        item_s: the expected time of an item; 0 if it is unknown.
+        data: is kept alive until all items have their outcomes.
+    """
+
+    split: InlineItems | BlockItems
+    functions: Functions
+    side_inputs: tuple[SideInput, ...] = ()
+    item_s: float = 0.0
+    data: object = None
+
+
+class ItemOutcomes(NamedTuple):
+    """What the items number first … end - 1 have given, and how long they have taken.
+
+    Attributes:
+        results: pickled, of all but those that are ``left_out``.
+        bad: the errors of the first ones that are left out.
+    """
+
+    first: int
+    end: int
+    results: bytes
+    wall_s: float
+    left_out: Sequence[int] = ()
+    bad: Sequence[BadRecord] = ()
+
+
+class LoopLedger:
+    """The tasks of one loop.
+
+    Attributes:
+        batches: those that have items without an outcome, by their numbers.
+        outcomes: new ones, which the reader takes away.
+        tally: the sum of all that count.
+    """
+
+    def __init__(self) -> None:
+        self.batches: dict[int, LoopBatch] = {}
+        self.outcomes: list[ItemOutcomes] = []
+        self.tally = JobTally()
+        self.batches_added = self.tasks_done = self.items_done = self.results = 0
+        self._open: dict[TaskPlace, MapTask] = {}
+        self._missing: dict[int, int] = {}  # how many items of each batch lack an outcome
+        self._waiting: list[TaskPlace] = []  # a heap, which can have places that are done
+        self._failure: tuple[TaskPlace, Failure] | None = None
+
+    def __len__(self) -> int:
+        """How many tasks lack an outcome."""
+        return len(self._open)
+
+    @property
+    def is_failing(self) -> bool:
+        return self._failure is not None
+
+    @property
+    def failure(self) -> Failure | None:
+        """The loop's failure, once no result before it is missing."""
+        return None if self._failure is None or self._open else self._failure[1]
+
+    def add(self, batch: LoopBatch) -> None:
+        index, count = self.batches_added, batch.split.count
+        self.batches_added += 1
+        if self._failure is None:
+            self.batches[index], self._missing[index] = batch, count
+            task = self._open[index, 0] = MapTask(index, size_bytes=0, records=count)
+            self.put_back(task)
+
+    def is_open(self, task: MapTask) -> bool:
+        return self._open.get(task.place) is task
+
+    def number_of(self, task: MapTask) -> int:
+        """Return the number of an open task's first item in the loop."""
+        return self.batches[task.index].split.first_index + task.first
+
+    def peek(self) -> MapTask | None:
+        """Return the first task that waits."""
+        while self._waiting:
+            if (task := self._open.get(self._waiting[0])) is not None:
+                return task
+            heapq.heappop(self._waiting)
+        return None
+
+    def pop(self) -> None:
+        """Note that the task of :meth:`peek` no longer waits."""
+        heapq.heappop(self._waiting)
+
+    def put_back(self, task: MapTask) -> None:
+        heapq.heappush(self._waiting, task.place)
+
+    def divide(self, task: MapTask, at: int) -> MapTask | None:
+        """Let the items from this one on wait as a task of their own, unless one part is empty."""
+        if not task.first < at < (task.end or 0):
+            return None
+        rest = self._open[task.index, at] = task.divide(at, 0)
+        task.following = None  # or the first task would keep all later ones in memory
+        self.put_back(rest)
+        return rest
+
+    def complete(self, task: MapTask, output: MapOutput) -> None:
+        """Take the outcomes of all items of an open task."""
+        first, count = self.number_of(task), (task.end or 0) - task.first
+        tally, part = output.tally, None if output.kept is None else output.kept.part
+        results = b"" if part is None else part.inline
+        figures = output.counts.wall_s, tally.left_out, tally.skipped
+        self.outcomes.append(ItemOutcomes(first, first + count, results, *figures))
+        self.count(tally, task.place)
+        self.tasks_done += 1
+        self.items_done += count
+        self.results += count - len(tally.left_out)
+        del self._open[task.place]
+        self._missing[task.index] -= count
+        if not self._missing[task.index]:
+            del self._missing[task.index], self.batches[task.index]
+
+    def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
+        """Add what user code has counted, left out or warned of."""
+        if tally != NO_TALLY:
+            self.tally.add("map", place, tally)
+
+    def fail(self, failure: Failure, place: TaskPlace = (0, 0)) -> None:
+        """Give up the tasks from this place on, unless an earlier one has failed."""
+        if self._failure is None or place < self._failure[0]:
+            self._failure = place, failure
+            self._open = {known: task for known, task in self._open.items() if known < place}

@@ -1,0 +1,372 @@
+"""Lends the workers of a node to loops.
+
+The node keeps no plan of a loop. It gives the script's attempts to its pool, where they share the
+slots with those of jobs, and keeps what they report until the script has fetched it. Data that
+does not fit into an order or into news is in files.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from map_reduce.errors import MapReduceError, Refused
+from map_reduce.jobs.scheduling.job_failures import CANCELLED
+from map_reduce.loops.board import LoopBoard
+from map_reduce.messages import names
+from map_reduce.messages.base import Message, No
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.jobs import NoJob
+from map_reduce.messages.lanes import FeedLane, LaneAnswers
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
+from map_reduce.messages.loops import (
+    BatchEnded,
+    BatchShortened,
+    BatchWithdrawn,
+    DropData,
+    EndLoop,
+    GetLoopData,
+    GetLoopNews,
+    LaneStatus,
+    LoopData,
+    LoopNews,
+    LoopOrder,
+    LoopOver,
+    LoopRoom,
+    NewsItem,
+    OrderLoop,
+    PutData,
+    ShowLoop,
+)
+from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.splits import BlockItems, BlockRef, InlineItems
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.messages.work import (
+    AttemptId,
+    LaneWork,
+    MapOutput,
+    MapWork,
+    Outcome,
+    StartAttempt,
+    WrittenLine,
+)
+from map_reduce.workers.call_link import LaneLink
+from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
+
+LOOPS_MAX = 4096
+"""Of one node at a time. It remembers as many that have ended."""
+
+NEWS_BYTES_MAX = 1 << 20
+"""An answer ends with the item of news that exceeds this."""
+
+
+class LenderHooks(NamedTuple):
+    """What a lender needs of the rest of its node.
+
+    Attributes:
+        on_news: called with the id of a loop that has news. It must not wait.
+        refusal: returns why the node cannot take data now, or "".
+        wrote: takes the lines that the attempts of a loop print.
+        attempt_ended: takes the phase and the outcome of each attempt.
+        loop_ended: takes the last state of a loop that was shown here, and whether to tell others.
+    """
+
+    on_news: Callable[[str], None]
+    refusal: Callable[[], str]
+    wrote: Callable[[str, Sequence[WrittenLine]], None]
+    attempt_ended: Callable[[str, Outcome], None]
+    loop_ended: Callable[[PastJob, bool], None]
+
+
+class _LentLoop:
+    """All that a node has of one link of a loop."""
+
+    def __init__(self, job_id: str, link: int) -> None:
+        self.job_id = job_id
+        self.link = link
+        self.heard_s = time.monotonic()
+        self.ordering = threading.Lock()  # held while orders are carried out
+        self.ordered = 0
+        self.attempts: dict[AttemptId, LaneLink | None] = {}
+        self.files: dict[str, Path] = {}
+        self.received = 0
+        self.news: deque[tuple[NewsItem, list[str]]] = deque()  # with the names of their results
+
+
+class Lender:
+    """Runs the attempts of loops on one node. Safe to use from many threads.
+
+    Args:
+        folder: for data; workers can read it.
+    """
+
+    def __init__(self, pool: WorkerPool, gpus: int, folder: Path, hooks: LenderHooks) -> None:
+        self.board = LoopBoard()
+        self._pool = pool
+        self._gpus = gpus
+        self._folder = folder
+        self._hooks = hooks
+        self._lock = threading.Lock()  # never held while the pool or a hook is called
+        self._loops: dict[str, _LentLoop] = {}
+        self._over: OrderedDict[str, LoopOver] = OrderedDict()
+        self._file_numbers = itertools.count()
+
+    def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
+        """Return the handler of each request of a loop's script."""
+        return {OrderLoop: self._order, GetLoopNews: self._get_news, GetLoopData: self._get_data}
+
+    def has_news(self, message: GetLoopNews) -> bool:
+        """Whether the answer is ready."""
+        loop = self._find(message.job_id, message.link, message.ordered)
+        with self._lock:
+            return isinstance(loop, Message) or loop.received + len(loop.news) > message.received
+
+    def end(self, job_id: str, reason: str = CANCELLED, *, tells_others: bool = False) -> None:
+        """Stop a loop and forget it, if the node has one with this id.
+
+        Args:
+            tells_others: whether the other nodes are to end it too, if this one shows it.
+        """
+        with self._lock:
+            loop = self._loops.pop(job_id, None)
+            if loop is None:
+                return
+            self._over[job_id] = LoopOver(reason)
+            if len(self._over) > LOOPS_MAX:
+                self._over.popitem(last=False)
+        self._clear(loop)
+        if (job := self.board.end(job_id, reason)) is not None:
+            self._hooks.loop_ended(job, tells_others)
+
+    def forget_silent(self) -> None:
+        """End the loops whose scripts have not been heard for as long as these wait for nodes."""
+        with self._lock:
+            loops = [*self._loops.values()]
+        for loop in loops:
+            if time.monotonic() - loop.heard_s > CUT_OFF_S_MAX:
+                self.end(loop.job_id, "its script has not been heard for too long")
+
+    def _find(self, job_id: str, link: int, ordered: int) -> _LentLoop | Message:
+        """Return the state of a link that has had so many orders, or else the reply to it."""
+        with self._lock:
+            known = self._loops.get(job_id)
+            if job_id in self._over:
+                return self._over[job_id]
+            if known is not None and known.link == link and known.ordered >= ordered:
+                known.heard_s = time.monotonic()
+                return known
+            if ordered or (known is not None and known.link > link):
+                return NoJob(job_id)
+            if known is None and len(self._loops) >= LOOPS_MAX:
+                return No(f"the node works for {LOOPS_MAX} loops already")
+            loop = self._loops[job_id] = _LentLoop(job_id, link)
+            loop.ordering.acquire()  # the pool must have stopped the earlier link's attempts first
+        try:
+            if known is not None:
+                self._clear(known)
+        finally:
+            loop.ordering.release()
+        return loop
+
+    def _clear(self, loop: _LentLoop) -> None:
+        with self._lock:
+            loop.attempts.clear()
+            files, loop.files = [*loop.files.values()], {}
+        self._pool.stop(loop.job_id)
+        for path in files:
+            path.unlink(missing_ok=True)
+        self._hooks.on_news(loop.job_id)
+
+    def _is_current(self, loop: _LentLoop) -> bool:
+        return self._loops.get(loop.job_id) is loop
+
+    def _order(self, message: OrderLoop) -> Message:
+        loop = self._find(message.job_id, message.link, message.number)
+        if isinstance(loop, Message):
+            return loop
+        with loop.ordering:
+            try:
+                if message.number == loop.ordered:
+                    self._carry_out_all(loop, message.orders)
+                    loop.ordered += 1
+            except (MapReduceError, OSError, KeyError) as error:
+                self._clear(loop)
+                return No(f"the orders of the loop were not carried out: {error}")
+            if not self._is_current(loop) and loop.job_id not in self._loops:
+                self._clear(loop)  # it has ended meanwhile
+        return LoopRoom(self._pool.slots, self._gpus)
+
+    def _carry_out_all(self, loop: _LentLoop, orders: Sequence[LoopOrder]) -> None:
+        needs_room = not loop.ordered or any(isinstance(order, PutData) for order in orders)
+        if needs_room and (refusal := self._hooks.refusal()):
+            raise Refused(refusal)
+        for order in orders:
+            self._carry_out(loop, order)
+
+    def _carry_out(self, loop: _LentLoop, order: LoopOrder) -> None:
+        match order:
+            case StartAttempt():
+                self._start(loop, order)
+            case StopAttempt():
+                self._stop(loop, order)
+            case FeedLane() if (link := loop.attempts.get(order.lane)) is not None:
+                splits = (item.split for item in order.items)
+                refs = (split.ref for split in splits if isinstance(split, BlockItems))
+                link.feed(order, tuple(_find_file(loop, ref) for ref in refs))
+            case AllowCalls() if (link := loop.attempts.get(order.attempt)) is not None:
+                link.allow(order.allowance)
+                if not link.is_connected:  # otherwise its worker confirms that
+                    self._add_news(loop, LaneStatus(order.attempt, link.status))
+            case PutData():
+                if order.name not in loop.files:
+                    loop.files[order.name] = self._new_path()
+                with open(loop.files[order.name], "ab") as file:
+                    file.write(order.data)
+            case DropData():
+                path = loop.files.pop(order.name)
+                [prefix] = names.stage_prefixes(loop.job_id, (), [0])
+                block = names.loop_data(loop.job_id, order.name)
+                self._pool.forget_outputs([block, prefix + path.name])
+                path.unlink()
+            case ShowLoop():
+                self.board.show(loop.job_id, order)
+            case EndLoop():
+                self.end(loop.job_id, "its script has left the loop", tells_others=True)
+
+    def _new_path(self) -> Path:
+        """Return a path for data. No name begins with another one."""
+        self._folder.mkdir(exist_ok=True)
+        return self._folder / f"loop-{next(self._file_numbers)}.data"
+
+    def _start(self, loop: _LentLoop, order: StartAttempt) -> None:
+        id_, work, link, split = order.attempt, order.work, None, None
+        if id_.job_id != loop.job_id or order.functions.ref is None:
+            raise Refused(f"{id_} does not belong to this loop")
+        if isinstance(work, LaneWork):
+            link = LaneLink(
+                work.calls.allowance,
+                time.monotonic,
+                lambda status: self._add_news(loop, LaneStatus(id_, status)),
+                partial(self._on_answers, loop),
+            )
+        elif not (isinstance(work, MapWork) and isinstance(work.split, InlineItems | BlockItems)):
+            raise Refused(f"{id_} has no items")
+        elif isinstance(work.split, BlockItems):
+            split = _find_file(loop, work.split.ref)
+        sides = tuple(_find_file(loop, side.end) for side in order.side_inputs)
+        local = LocalInput(_find_file(loop, order.functions.ref), split, (), False, sides)
+        task = Assignment(order, local, partial(self._on_end, loop, id_), calls=link)
+        task.wrote = partial(self._hooks.wrote, loop.job_id)
+        task.made_entry = partial(self._on_entry, loop, id_)
+        task.gave_back = lambda rest: self._add_news(loop, BatchShortened(id_, rest))
+        with self._lock:
+            loop.attempts[id_] = link
+        self._pool.submit(task)
+
+    def _stop(self, loop: _LentLoop, order: StopAttempt) -> None:
+        id_ = order.attempt
+        if id_ not in loop.attempts or (order.if_waiting and not self._pool.withdraw(id_)):
+            return
+        with self._lock:
+            loop.attempts.pop(id_, None)
+        if order.if_waiting:
+            self._add_news(loop, BatchWithdrawn(id_))
+        else:
+            self._pool.stop(*astuple(id_))
+
+    def _on_entry(self, loop: _LentLoop, id_: AttemptId, name: str, path: Path) -> None:
+        """Keep the large result of a lane's item. Nobody reads the records that are left out."""
+        if name == BAD_RECORDS_FILE:
+            path.unlink()
+        else:
+            self._keep(loop, f"item-{id_.task}-{name}", path)
+
+    def _keep(self, loop: _LentLoop, name: str, path: Path) -> None:
+        with self._lock:
+            if self._is_current(loop):
+                loop.files[name] = path
+                return
+        path.unlink()
+
+    def _on_answers(self, loop: _LentLoop, news: LaneAnswers) -> None:
+        answers, kept = [*news.answers], []
+        for place, answer in enumerate(answers):
+            if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
+                kept.append(f"item-{news.lane.task}-{answer.number}")
+                answers[place] = replace(answer, outcome=_with_name(output, kept[-1]))
+        self._add_news(loop, replace(news, answers=tuple(answers)) if kept else news, kept)
+
+    def _on_end(self, loop: _LentLoop, id_: AttemptId, outcome: Outcome, data: OutputData) -> None:
+        kept = []
+        if isinstance(data, Path) and isinstance(outcome, MapOutput):
+            kept.append(f"batch-{id_.task}-{id_.first}-{id_.number}")
+            outcome = _with_name(outcome, kept[0])
+            self._keep(loop, kept[0], data)
+        with self._lock:
+            loop.attempts.pop(id_, None)
+        self._hooks.attempt_ended(id_.phase, outcome)
+        self._add_news(loop, BatchEnded(id_, outcome), kept)
+
+    def _add_news(self, loop: _LentLoop, news: NewsItem, kept: Sequence[str] = ()) -> None:
+        with self._lock:
+            is_outdated = len(loop.news) > LOOPS_MAX and isinstance(news, LaneStatus)
+            if not is_outdated:  # or they would pile up while the script is cut off
+                loop.news.append((news, [*kept]))
+        self._hooks.on_news(loop.job_id)
+
+    def _get_news(self, message: GetLoopNews) -> Message:
+        loop = self._find(message.job_id, message.link, message.ordered)
+        if isinstance(loop, Message):
+            return loop
+        fetched: list[Path | None] = []
+        with self._lock:
+            while loop.news and loop.received < message.received:
+                fetched += (loop.files.pop(name, None) for name in loop.news.popleft()[1])
+                loop.received += 1
+            waiting = [news for news, _ in loop.news]
+        for path in filter(None, fetched):
+            path.unlink()
+        size_bytes = 0
+        for count, news in enumerate(waiting[:-1], 1):
+            size_bytes += len(msgspec.msgpack.encode(news))
+            if size_bytes > NEWS_BYTES_MAX:
+                return LoopNews(tuple(waiting[:count]))
+        return LoopNews(tuple(waiting))
+
+    def _get_data(self, message: GetLoopData) -> Message:
+        with self._lock:
+            loop = self._loops.get(message.job_id)
+            path = None if loop is None else loop.files.get(message.name)
+        if path is None:
+            return self._over.get(message.job_id) or NoJob(message.job_id)
+        try:
+            with open(path, "rb") as file:
+                left_bytes = file.seek(0, 2) - file.seek(message.offset)
+                return LoopData(file.read(max(0, min(message.length_bytes, left_bytes))))
+        except OSError as error:
+            return No(f"the results cannot be read: {error}")
+
+
+def get_results_block(output: MapOutput) -> BlockRef | None:
+    """Return the reference to an attempt's results, if they are not inline."""
+    return None if output.kept is None else output.kept.part.ref
+
+
+def _with_name(output: MapOutput, name: str) -> MapOutput:
+    assert output.kept is not None
+    assert output.kept.part.ref is not None
+    part = replace(output.kept.part, ref=replace(output.kept.part.ref, name=name))
+    return replace(output, kept=replace(output.kept, part=part))
+
+
+def _find_file(loop: _LentLoop, ref: BlockRef) -> Path:
+    return loop.files[names.last_part(ref.name)]

@@ -1,0 +1,205 @@
+"""Decides where the tasks of a loop run. This is the part that batches and lanes share.
+
+A scheduler is pure. Its driver tells it of items, nodes, news and time, and then calls
+:meth:`LoopScheduler.take_orders`. The news of one node come in order, and each comes once. After
+:meth:`LoopScheduler.lose`, none comes from the attempts that this node had.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.jobs.scheduling import job_failures
+from map_reduce.jobs.scheduling.retries import RetryPolicy
+from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
+from map_reduce.loops.figures import LoopFigures
+from map_reduce.loops.ledger import LoopBatch, LoopLedger
+from map_reduce.messages.calls import CallProgress
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.loops import LoopOrder, LoopRoom, NewsItem
+from map_reduce.messages.orders import StopAttempt
+from map_reduce.messages.tally import Skipping
+from map_reduce.messages.timeouts import NO_NODE_S_MAX
+from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, TaskRules, Work
+
+LOSSES_MAX = 20
+"""How often a task can be lost with its node."""
+
+NO_MASTER = Address("a script", 0)
+
+
+class LoopTerms(NamedTuple):
+    """The settings of a loop.
+
+    Attributes:
+        rules: as for a job. The reader of the outcomes checks how many items can be left out.
+        attempts_max: how many attempts at a task can fail through their own fault.
+        lease_s: of an allowance; infinite if no worker can be cut off from the script.
+        length: the number of items, if it is known.
+    """
+
+    job_id: str
+    rules: TaskRules
+    attempts_max: int
+    lease_s: float = math.inf
+    length: int | None = None
+
+
+class LoopScheduler:
+    """Keeps the nodes of a loop and the attempts on them. A subclass starts the attempts.
+
+    Attributes:
+        nodes: those that can run the loop's tasks, with the slots that it can use there.
+        round_trip_s: about how long a node takes to answer.
+    """
+
+    def __init__(self, terms: LoopTerms, now_s: Callable[[], float]) -> None:
+        self.ledger = LoopLedger()
+        self.figures = LoopFigures(now_s())
+        self.nodes: dict[Member, NodeState] = {}
+        self.attempts: dict[AttemptId, Attempt] = {}
+        self.round_trip_s = 0.0
+        self._terms = terms
+        self._now_s = now_s
+        self._orders: list[tuple[Member, LoopOrder]] = []
+        self._rooms: dict[Member, LoopRoom] = {}
+        self._refusal: tuple[Member, str] | None = None
+        self._stalled_s = math.inf  # since when tasks wait and no node can run them
+        unlimited = replace(terms.rules, skips_max=-1)
+        self._retries = RetryPolicy(unlimited, terms.attempts_max, self.ledger, self)
+
+    @property
+    def slots(self) -> int:
+        return sum(node.slots for node in self.nodes.values())
+
+    @property
+    def batches_wanted(self) -> int:
+        """How many batches without outcomes keep all workers busy."""
+        raise NotImplementedError
+
+    @property
+    def calls(self) -> CallProgress | None:
+        return None
+
+    def able(self, readers_only: bool = False) -> list[NodeState]:
+        return [*self.nodes.values()]
+
+    def add(self, batch: LoopBatch) -> None:
+        self.ledger.add(batch)
+
+    def note_room(self, member: Member, room: LoopRoom) -> None:
+        """Note what a node has, and so that it takes orders."""
+        rules, self._rooms[member] = self._terms.rules, room
+        slots = min(room.slots, rules.workers_per_node or room.slots)
+        if rules.gpus_per_worker:
+            slots = min(slots, room.gpus // rules.gpus_per_worker)
+        if slots and member not in rules.avoided_nodes:
+            self.nodes.setdefault(member, NodeState(member, slots, False, 0.0)).slots = slots
+
+    def note_news(self, member: Member, news: NewsItem) -> None:
+        raise NotImplementedError
+
+    def note_members(self, members: Collection[Member]) -> None:
+        """Note the nodes of a cluster that answers. Fail the loop if none will run its tasks."""
+        now_s, rules = self._now_s(), self._terms.rules
+        if self.nodes or not self.ledger:
+            self._stalled_s = math.inf
+            return
+        self._stalled_s = min(self._stalled_s, now_s)
+        has_slots = [member for member, room in self._rooms.items() if room.slots]
+        is_lacking = bool(has_slots) and not {*has_slots} - {*rules.avoided_nodes}
+        if has_slots and not is_lacking and self._rooms.keys() >= {*members}:
+            self.ledger.fail(job_failures.no_gpus(rules.gpus_per_worker))
+        elif now_s - self._stalled_s > NO_NODE_S_MAX:
+            self.ledger.fail(self._describe_stall(is_lacking))
+
+    def _describe_stall(self, is_lacking: bool) -> Failure:
+        if self._refusal is not None:
+            return job_failures.all_nodes_refused(NO_NODE_S_MAX, self._refusal)
+        describe = job_failures.no_node_with_packages if is_lacking else job_failures.no_node
+        return describe(NO_NODE_S_MAX)
+
+    def lose(self, member: Member, reason: str) -> None:
+        """Give a node up, and let its tasks wait for others."""
+        self._rooms.pop(member, None)
+        self._refusal = member, reason
+        self._orders = [order for order in self._orders if order[0] != member]
+        if (node := self.nodes.pop(member, None)) is not None:
+            for attempt in [*node.attempts.values()]:
+                for task in self._abandon(attempt):
+                    task.losses += 1
+                    if task.losses > LOSSES_MAX:
+                        why = f"{member} was given up: {reason}"
+                        self.ledger.fail(job_failures.lost_too_often(task, why), task.place)
+
+    def tick(self) -> None:
+        """Note that time has passed."""
+        raise NotImplementedError
+
+    def take_orders(self) -> list[tuple[Member, LoopOrder]]:
+        """Return what the nodes are to do after all that has happened."""
+        if problem := self.ledger.tally.counter_problem():
+            self.ledger.fail(job_failures.too_many_counters(problem))
+        self._assign()
+        orders, self._orders = self._orders, []
+        return orders
+
+    def _assign(self) -> None:
+        """Give waiting tasks to workers."""
+        raise NotImplementedError
+
+    def _abandon(self, attempt: Attempt) -> list[MapTask]:
+        """Forget an attempt that may still run. Returns the tasks that wait again."""
+        raise NotImplementedError
+
+    def _choose_nodes(self, task: MapTask) -> list[NodeState]:
+        """Return the nodes on which a task should run, whether they have room or not."""
+        nodes, now_s = self.able(), self._now_s()
+        if task.avoid:
+            nodes = [node for node in nodes if node.member not in task.unfit] or nodes
+            nodes = [node for node in nodes if node.member not in task.avoid] or nodes
+        return [node for node in nodes if node.rest_until_s <= now_s] or nodes
+
+    def _begin(
+        self, id_: AttemptId, task: MapTask, node: NodeState, work: Work, *, careful: bool
+    ) -> Attempt:
+        """Order an attempt with the functions of this task."""
+        now_s, waits = self._now_s(), node.queued >= 0
+        slot = 0 if waits else node.free_slot()
+        attempt = Attempt(id_, task, node, now_s, since_s=now_s, waits=waits, slot=slot)
+        node.attempts[id_] = self.attempts[id_] = attempt
+        batch, skipping = self.ledger.batches[task.index], self._skipping(task, node)
+        terms = self._terms.rules, careful, skipping, batch.side_inputs
+        self._order(node, StartAttempt(id_, 1, NO_MASTER, batch.functions, work, *terms))
+        return attempt
+
+    def _skipping(self, task: MapTask, node: NodeState) -> Skipping | None:
+        skipping = self._retries.skipping(task, node)
+        return None if skipping is None else replace(skipping, lists_positions=True)
+
+    def _order(self, node: NodeState, order: LoopOrder) -> None:
+        self._orders.append((node.member, order))
+
+    def _stop(self, attempt: Attempt, *, if_waiting: bool = False) -> None:
+        self._order(attempt.node, StopAttempt(attempt.id, 1, if_waiting))
+
+    def _end(self, attempt: Attempt, kind: str) -> None:
+        """Forget an attempt. ``kind``: for its bar in the timeline; "" if it has not run."""
+        node, now_s = attempt.node, self._now_s()
+        del self.attempts[attempt.id], node.attempts[attempt.id]
+        if kind:
+            self.figures.note_attempt(attempt, kind, now_s)
+        if (successor := node.next_to_run()) is not None:
+            successor.slot = node.free_slot()
+            successor.waits, successor.since_s = False, now_s
+
+    def _judge(self, attempt: Attempt, failed: Failed) -> Failure | None:
+        """Return the failure of an attempt's task, or None if it is to be tried again."""
+        node = attempt.node
+        if failed.is_local and (failed.suspect is None or failed.suspect.position < 0):
+            node.rest_until_s = self._now_s() + node.refused()  # other tasks would fail there too
+        return self._retries.verdict(attempt, failed)

@@ -1,0 +1,49 @@
+"""Describes what flows to and from a *lane*: an attempt that makes the calls of a loop with limits.
+
+A lane keeps its worker for as long as its script sends items, and answers each item by itself.
+"""
+
+import msgspec
+
+from map_reduce.messages.base import Count
+from map_reduce.messages.splits import BlockItems, InlineItems
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import AttemptId, Failed, MapOutput
+
+
+class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A split of one item. ``failures``: how many earlier attempts at it have failed."""
+
+    split: InlineItems | BlockItems
+    failures: Count = 0
+
+
+class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Call the function for these items. ``recalls``: first give back those that have not begun."""
+
+    lane: AttemptId
+    items: tuple[LaneItem, ...]
+    recalls: bool = False
+
+
+class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The outcome of the item with this number."""
+
+    number: Count
+    outcome: MapOutput | Failed
+
+
+class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """What a lane has done since it last said so. Its first message says that it has begun.
+
+    Attributes:
+        given_back: the numbers of items that it will not call.
+        tally: the counters and warnings of these answers.
+        is_closing: whether it takes no further items.
+    """
+
+    lane: AttemptId
+    answers: tuple[ItemAnswer, ...] = ()
+    given_back: tuple[Count, ...] = ()
+    tally: Tally = Tally()
+    is_closing: bool = False

@@ -1,0 +1,138 @@
+"""Messages between the script of a loop and the nodes that lend it their workers.
+
+The script sends *orders* and fetches *news*. Both are numbered, so a message can be repeated. They
+belong to a *link*: if the script gives a node up and later returns to it, it begins a link with a
+higher number, and the node forgets all that the earlier one has left.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from map_reduce.messages.base import ClientRequest, Count, Response, Seconds
+from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.lanes import FeedLane, LaneAnswers
+from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.timeline import JobTasks
+from map_reduce.messages.work import AttemptId, Outcome, Rest, StartAttempt
+
+DataName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z-]{1,64}\Z")]
+"""Names functions, items, an array or results within their loop. Attempts refer to such data as
+to a block whose name ends like this."""
+
+
+class PutData(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Append these bytes to the data with this name."""
+
+    name: DataName
+    data: bytes
+
+
+class DropData(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """No further attempt needs the data with this name."""
+
+    name: DataName
+
+
+class ShowLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Show the loop to people as a job in this state."""
+
+    job: PastJob
+    tasks: JobTasks
+
+
+class EndLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The loop is over. If this node shows it, its last state goes into the history."""
+
+
+LoopOrder = (
+    StartAttempt | StopAttempt | AllowCalls | FeedLane | PutData | DropData | ShowLoop | EndLoop
+)
+
+
+class OrderLoop(ClientRequest, frozen=True):
+    """Carry out these orders. ``number`` counts the messages of the link, from 0.
+    -> LoopRoom, LoopOver, NoJob (the node does not have the earlier ones)"""
+
+    job_id: str
+    link: Count
+    number: Count
+    orders: tuple[LoopOrder, ...]
+
+
+class LoopRoom(Response, frozen=True):
+    """What the node has for all its jobs and loops together."""
+
+    slots: Count
+    gpus: Count = 0
+
+
+class LoopOver(Response, frozen=True):
+    """The loop has ended, for this reason."""
+
+    reason: str
+
+
+class BatchEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The outcome of an attempt. If its results are not inline, their block names data."""
+
+    attempt: AttemptId
+    outcome: Outcome
+
+
+class BatchShortened(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The attempt will not map the ``rest``. Its outcome says this too, but later."""
+
+    attempt: AttemptId
+    rest: Rest
+
+
+class BatchWithdrawn(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The attempt was stopped while it waited for a slot."""
+
+    attempt: AttemptId
+
+
+class LaneStatus(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The calls of a lane, and the allowance that it obeys."""
+
+    lane: AttemptId
+    status: CallStatus
+
+
+NewsItem = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus
+
+
+class GetLoopNews(ClientRequest, frozen=True):
+    """Ask for the news after the first ``received``, and wait up to ``hold_s`` for some.
+    -> LoopNews, LoopOver, NoJob
+
+    The node forgets the received ones, with their data. ``ordered``: how many messages with orders
+    it has confirmed.
+    """
+
+    job_id: str
+    link: Count
+    received: Count
+    ordered: Count
+    hold_s: Seconds = 0.0
+
+
+class LoopNews(Response, frozen=True):
+    """As many of the news as fit into an answer, in order."""
+
+    news: tuple[NewsItem, ...]
+
+
+class GetLoopData(ClientRequest, frozen=True):
+    """Ask for up to ``length_bytes`` of large results. -> LoopData, LoopOver, NoJob"""
+
+    job_id: str
+    name: DataName
+    offset: Count
+    length_bytes: Count
+
+
+class LoopData(Response, frozen=True):
+    data: bytes

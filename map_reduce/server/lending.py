@@ -1,0 +1,75 @@
+"""Makes the parts of a node that loops need. A script that only loops makes no others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from map_reduce.jobs.executor.printed_lines import PrintedLines
+from map_reduce.jobs.executor.work_totals import WorkCounter
+from map_reduce.jobs.history.store import History
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.loops.lender import Lender, LenderHooks
+from map_reduce.messages.history import PastJob
+from map_reduce.server.configs import NodeConfig
+from map_reduce.server.status_file import current_command
+from map_reduce.server.worker_pool import NodeWorkers
+from map_reduce.util.machine import find_gpus
+from map_reduce.util.scratch import ScratchFolder
+from map_reduce.util.user_folders import history_folder
+
+
+class LendingParts(NamedTuple):
+    """A node's lender, and the parts that its loops share with its jobs. Close the history."""
+
+    lender: Lender
+    history: History
+    printed: PrintedLines
+    done: WorkCounter
+    changes: ChangeListeners
+
+
+class RingHooks(NamedTuple):
+    """What only a node in a ring does for loops.
+
+    Attributes:
+        refusal: returns why its disk cannot take data now, or "".
+        announce: tells all nodes the id of a loop that has ended, and its line in the history.
+    """
+
+    refusal: Callable[[], str]
+    announce: Callable[[str, bytes], None]
+
+
+def open_lending(
+    config: NodeConfig, workers: NodeWorkers, changes: ChangeListeners, ring: RingHooks | None
+) -> LendingParts:
+    """Make these parts. ``ring`` is None for a node in a script."""
+    history = _open_history(config, workers.scratch, alone=ring is None)
+    printed, done = PrintedLines(), WorkCounter()
+
+    def note_end(job: PastJob, tells_others: bool) -> None:
+        line = history.note(job)
+        done.job_ended(job.progress.phase)
+        if ring is not None and tells_others:
+            ring.announce(job.job_id, line)
+
+    refusal = str if ring is None else ring.refusal
+    hooks = LenderHooks(changes.note, refusal, printed.add, done.attempt_ended, note_end)
+    gpus, folder = len(find_gpus(config.gpus)), workers.scratch.path / "fetched"
+    return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)
+
+
+def _open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> History:
+    """Open the history of ended jobs; a node in a script uses the user's own history."""
+    if config.data_folder is not None:
+        folder = config.data_folder / "history"
+    else:
+        folder = history_folder() if alone else scratch.path / "history"
+    return History(
+        folder,
+        jobs_max=config.history_jobs_max,
+        days_max=config.history_days_max,
+        later=alone,
+        command=current_command if alone else lambda: "",
+    )

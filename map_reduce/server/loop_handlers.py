@@ -1,0 +1,35 @@
+"""Adds loops to a node's answers: to their scripts, and to people who take them for jobs."""
+
+from __future__ import annotations
+
+from map_reduce.jobs.master.registry import RELEASED
+from map_reduce.jobs.scheduling.job_failures import CANCELLED
+from map_reduce.loops.lender import Lender
+from map_reduce.messages import CancelJob, Done, GetJob, GetTasks, Message, ReleaseJob
+from map_reduce.messages.identifiers import Member
+from map_reduce.server.job_handlers import RequestTable
+from map_reduce.util.user_name import user_name
+
+
+def with_loops(jobs: RequestTable, lender: Lender, me: Member) -> RequestTable:
+    """Return the handlers for jobs, which also answer for the loops that this node shows."""
+    board = lender.board
+
+    def end(message: CancelJob | ReleaseJob) -> Message:
+        if not board.has(message.job_id):
+            reply: Message = jobs[type(message)](message)
+            return reply
+        reason = RELEASED
+        if isinstance(message, CancelJob):
+            reason = f"{CANCELLED} by {message.by or user_name()}"
+        lender.end(message.job_id, reason, tells_others=True)
+        return Done()
+
+    return {
+        **jobs,
+        **lender.answers(),
+        GetJob: lambda m: board.status(m.job_id, me) or jobs[GetJob](m),
+        GetTasks: lambda m: board.tasks(m.job_id) or jobs[GetTasks](m),
+        CancelJob: end,
+        ReleaseJob: end,
+    }

@@ -1,0 +1,114 @@
+"""Holds the node of a script, and makes most of it only when the script needs it.
+
+Loops need the workers and their lender. The ring, the stores and the masters are for jobs, and
+take longer to import than a short script takes to run.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.messages import Message, Request
+from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.server.lending import open_lending
+from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
+from map_reduce.server.worker_pool import NodeWorkers
+from map_reduce.transport.standalone import StandaloneTransport
+from map_reduce.transport.threads import PeriodicThread
+from map_reduce.util.gc_pause import gc_paused
+
+if TYPE_CHECKING:
+    from map_reduce.server.node import Node
+
+STATUS_AFTER_S = 0.25
+"""The status file's thread begins late, since a thread that has work delays the script."""
+
+
+class ScriptNode:
+    """A node in this process. Safe to use from many threads.
+
+    Args:
+        workers: are closed with it, also if it cannot be made.
+
+    Raises:
+        ConfigError: a setting cannot be used.
+    """
+
+    def __init__(self, workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> None:
+        self.workers = workers
+        self._cluster = cluster
+        self._lock = threading.RLock()
+        self._node: Node | None = None
+        self._is_closed = False
+        with ExitStack() as closers:
+            closers.callback(workers.close)
+            if config.data_folder is None:
+                config = replace(config, cluster_id=config.cluster_id or os.urandom(16).hex())
+            else:
+                from map_reduce.server.stores import resolve_data_folder
+
+                config = resolve_data_folder(config)
+            self.config = config
+            self.lending = open_lending(config, workers, ChangeListeners(), None)
+            closers.callback(self.lending.history.close)
+            closers.callback(self._close_node)
+            self._loop_answers = self.lending.lender.answers()
+            # A data folder can have jobs that are to go on.
+            self.cluster_id = (
+                self.whole.peers.cluster_id if config.data_folder else config.cluster_id
+            )
+            status_file = StatusFileWriter(self.handle, self.lending.printed)
+            closers.callback(status_file.close)
+            task = status_file.step, lambda: STATUS_INTERVAL_S
+            thread = PeriodicThread("map-reduce-status-file", task, after_s=STATUS_AFTER_S)
+            thread.start()
+            closers.callback(thread.close)
+            self.close = closers.pop_all().close
+
+    @property
+    def whole(self) -> Node:
+        """The node with all its parts."""
+        with self._lock:
+            if self._node is None:
+                self._node = self._create_node()
+            return self._node
+
+    def handle(self, request: Request) -> Message:
+        """Answer a request, as :meth:`Node.handle` does."""
+        if (answer := self._loop_answers.get(type(request.body))) is not None:
+            return answer(request.body)
+        return (self._node or self.whole).handle(request)
+
+    def stop_calls(self) -> None:
+        """Stop the calls of jobs, and return when their answers are stored."""
+        if self._node is not None:
+            self._node.stop_calls()
+
+    def _create_node(self) -> Node:
+        if self._is_closed:
+            raise ClusterError("this ServerInterface was closed; create a new one")
+        with gc_paused():  # most of it is imports
+            from map_reduce.server.node import Node
+
+            node = Node(
+                StandaloneTransport(),
+                cluster=self._cluster,
+                config=self.config,
+                workers=self.workers,
+                lending=self.lending,
+                alone=True,
+            )
+        node.follow_remote_workers()
+        return node
+
+    def _close_node(self) -> None:
+        with self._lock:
+            self._is_closed = True
+        if self._node is not None:
+            self._node.close()
