@@ -98,9 +98,10 @@ def report(counts: Mapping[str, int]) -> None:
     report_digest(lambda: digest_of(counts))
 
 
-def report_digest(compute: Callable[[], str]) -> None:
-    """Like :func:`report`, for a result with a digest of its own."""
-    cost, before = cost_so_far(), time.perf_counter()
+def report_digest(compute: Callable[[], str], ended_s: float | None = None) -> None:
+    """Like :func:`report`, for a result with a digest of its own. The time since ``ended_s``, a
+    value of ``time.perf_counter``, does not count either."""
+    cost, before = cost_so_far(), ended_s or time.perf_counter()
     digest = compute()
     hashing_s = time.perf_counter() - before
     print(json.dumps({"digest": digest, "hashing_s": hashing_s, "cost": cost}), flush=True)

@@ -1,0 +1,1 @@
+"""The scripts that ``speed/loops`` times, and the modules that they share."""
