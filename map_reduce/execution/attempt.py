@@ -27,7 +27,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
@@ -77,6 +77,7 @@ from map_reduce.messages.work import (
     MapOutput,
     MapWork,
     Outcome,
+    PartSpan,
     ReduceOutput,
     ReduceWork,
     SampleWork,
@@ -94,6 +95,8 @@ if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
     from map_reduce.execution.calls import attempt as call_attempt
+
+OutputT = TypeVar("OutputT", MapOutput, ReduceOutput)
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -225,6 +228,7 @@ class _Attempt:
                 order, local, output, tracker, functions.managed
             )
         self._work = order.work
+        self._split_number = order.attempt.task
         self._local = local
         self._output = output
         self._tracker = tracker
@@ -245,18 +249,61 @@ class _Attempt:
                 self._doubts.check()
             self._bad_file.hand_over(self._tracker.on_entry)
         outcome, path = result
-        if (steps := self._tracker.steps) and isinstance(outcome, MapOutput | ReduceOutput):
-            tally = replace(outcome.tally, steps=steps.finish(outcome.counts))
-            return replace(outcome, tally=tally), path
-        return result
+        if isinstance(outcome, MapOutput):
+            return self._with_steps(outcome), path
+        return (self._with_steps(outcome), path) if isinstance(outcome, ReduceOutput) else result
+
+    def _with_steps(self, output: OutputT) -> OutputT:
+        if not (steps := self._tracker.steps):
+            return output
+        return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
 
     def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
         """Map in a single pass, since each outcome of a call can be taken only once."""
+        work = self._work
+        assert isinstance(work, MapWork)
+        assert work.calls is not None
         with calls.running():
-            skipping = self._skipping
-            output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
-        assert isinstance(output, MapOutput)
+            output, path = self._map_pieces(calls) if work.calls.pieces_max else self._map_once()
         return calls.add_to(output), path
+
+    def _map_once(self) -> tuple[MapOutput, Path | None]:
+        skipping = self._skipping
+        output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
+        assert isinstance(output, MapOutput)
+        return output, path
+
+    def _map_pieces(self, calls: call_attempt.AttemptCalls) -> tuple[MapOutput, Path | None]:
+        """Hand over the output piece by piece (``calls/pieces.py``), and return the last one."""
+        from map_reduce.execution.cache import reader as cached_reader
+        from map_reduce.execution.calls.pieces import hand_over_piece
+
+        assert isinstance(self._work, MapWork)
+        tracker, doubts, bytes_in = self._tracker, self._doubts, 0
+        start = first = self._work.first
+        self._reader = cached_reader.ResumingReader()
+        calls.can_end_piece = lambda: doubts is None or doubts.are_confirmed
+        while True:
+            output, path = self._map_once()
+            assert output.kept is not None
+            end = 0 if output.rest is not None else calls.piece_end
+            part = replace(output.kept.part, span=PartSpan(self._split_number, first, end, 0.0))
+            output = replace(output, kept=replace(output.kept, part=part))
+            if not end:
+                return output, path
+            if doubts is not None:
+                doubts.check()
+            # The last output has the time and the memory of the whole attempt.
+            counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
+            piece = self._with_steps(calls.add_to(replace(output, counts=counts)))
+            self._bad_file.hand_over(tracker.on_entry, f"-{first}")
+            hand_over_piece(piece, self._output, path is not None, tracker.on_entry)
+            first, bytes_in = end, bytes_in + counts.bytes_in
+            self._work = replace(self._work, first=first)
+            self._counters.clear()
+            tracker.on_restart = return_none  # it would hide the lines that later pieces print
+            tracker.begin_piece(first - start, bytes_in)
+            calls.begin_next_piece()
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
         from map_reduce.execution.cache import attempt as cached_attempt
@@ -325,13 +372,14 @@ class _Attempt:
         self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
         self._bad_file.restart_piece()
+        is_cached = self._reader is not None and self._calls is None
         self._bad_records = BadRecordFilter(
             skipping,
             self._counters,
             self._bad_file,
             pickling=pickling,
             doubts=self._doubts,
-            on_unsettled=return_none if self._reader is None else self._tracker.window.end_piece,
+            on_unsettled=self._tracker.window.end_piece if is_cached else return_none,
             on_failure=None if self._calls is None else self._calls.note_failure,
         )
         return self._run()

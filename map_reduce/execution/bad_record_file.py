@@ -105,11 +105,12 @@ class BadRecordFile:
                 else:
                     self._opened().write(frame)
 
-    def hand_over(self, take: Callable[[str, Path], None]) -> None:
-        """Give the file to the node, if it has records."""
+    def hand_over(self, take: Callable[[str, Path], None], suffix: str = "") -> None:
+        """Give the file to the node, if it has records. Later records go to a new one."""
         if self._file is not None and self._file.tell():
             self._file.close()
-            take(BAD_RECORDS_FILE, self._path)
+            self._file = None
+            take(BAD_RECORDS_FILE + suffix, self._path)
 
     def close(self) -> None:
         """Delete the file, unless the node has taken it."""

@@ -82,6 +82,11 @@ class DoubtfulRecords:
             raise UnconfirmedRecords(self._first, (), is_local=True)
         return False
 
+    @property
+    def are_confirmed(self) -> bool:
+        """Whether all records that were passed over count as bad."""
+        return self._first is None
+
     def check(self) -> None:
         """Raise UnconfirmedRecords if a record was passed over that does not count as bad."""
         if self._first is not None:

@@ -166,6 +166,13 @@ class RecordWindow:
         ``piece_s`` seconds. ``rest`` and ``bytes_before`` are those of the earlier pieces."""
         self._piece_s, self.rest, self._bytes_before = piece_s, rest, bytes_before
 
+    def begin_next_piece(self, last: int | None) -> None:
+        """Move the window to the records after the piece that has ended, up to ``last``."""
+        with self._lock:
+            assert self._last is not None
+            self._first, self._last = self._last, last
+            self._created_s = time.monotonic()
+
     def parts(
         self, batches: Iterator[Batch], sizer: BatchSizer | None = None
     ) -> Iterator[RecordRange]:

@@ -64,3 +64,7 @@ OPEN_JOURNAL_FILE = "open-journal"
 BAD_RECORDS_FILE = "bad-records"
 """The name under which an attempt hands its node the records that it has left out. It does so as
 with an entry for the cache."""
+
+PIECE_FILE, PIECE_RESULTS_FILE = "piece", "results"
+"""The same for the description of a piece (``execution/calls/pieces.py``), and for its results if
+they are large. The names of all files of a piece go on with its first record."""

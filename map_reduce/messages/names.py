@@ -134,9 +134,12 @@ def journals(attempt: AttemptId) -> str:
     return f"{attempt.job_id}/calls/{attempt.stage}-{attempt.task}/"
 
 
-def result(attempt: AttemptId, choice: int = 0, *, intermediate: bool = False) -> str:
-    """``intermediate``: the attempt's stage is not the last of its job."""
-    mark = _INTERMEDIATE if intermediate else ""
+def result(
+    attempt: AttemptId, choice: int = 0, *, intermediate: bool = False, piece: int = 0
+) -> str:
+    """``intermediate``: the attempt's stage is not the last of its job. ``piece``: the record
+    before which a piece of its output ends."""
+    mark = _piece_suffix(piece) + (_INTERMEDIATE if intermediate else "")
     return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
 
 
@@ -150,9 +153,14 @@ def sample(attempt: AttemptId) -> str:
     return f"{result(attempt, intermediate=True)}.sample"
 
 
-def bad_records(attempt: AttemptId) -> str:
+def bad_records(attempt: AttemptId, piece: int = 0) -> str:
     """What an attempt has left out. Unlike the output of its stage, it lasts as long as the job."""
-    return f"{attempt.job_id}/result/bad.{attempt.phase}.{attempt_suffix(attempt)}"
+    suffix = attempt_suffix(attempt) + _piece_suffix(piece)
+    return f"{attempt.job_id}/result/bad.{attempt.phase}.{suffix}"
+
+
+def _piece_suffix(end: int) -> str:
+    return f".to{end}" if end else ""
 
 
 def bad_record_list(job_id: str, epoch: int) -> str:

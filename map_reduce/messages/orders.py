@@ -9,7 +9,7 @@ from map_reduce.messages.base import Busy, Count, Done, No, NodeRequest, Respons
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import JobOver, NoJob
-from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, StartAttempt
+from map_reduce.messages.work import AttemptId, MapOutput, Outcome, Rest, Running, StartAttempt
 
 
 class Queued(Response, frozen=True):
@@ -123,12 +123,28 @@ class JobAdopted(Response, frozen=True):
 
 
 class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The outcome of an attempt, for the job's master. -> Done, JobOver, NoJob, Busy"""
+    """The outcome of an attempt, for the job's master. -> Done, JobOver, NoJob, Busy
+
+    ``pieces`` are all that it has made, since this report can overtake theirs.
+    """
 
     attempt: AttemptId
     epoch: int
     node: Member
     outcome: Outcome
+    pieces: tuple[MapOutput, ...] = ()
+
+
+class PiecesMade(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """To the job's master: the outputs of the next records of a running attempt. Each has the span
+    of its records in its part. They begin with the first piece that this master has not confirmed.
+    -> as AttemptEnded
+    """
+
+    attempt: AttemptId
+    epoch: int
+    node: Member
+    pieces: tuple[MapOutput, ...]
 
 
 class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -150,7 +166,7 @@ class RoomAgain(msgspec.Struct, frozen=True, tag=True, array_like=True):
     node: Member
 
 
-AttemptReport = AttemptEnded | GivenBack | RoomAgain
+AttemptReport = AttemptEnded | GivenBack | PiecesMade | RoomAgain
 
 
 class ReportAttempts(NodeRequest, frozen=True):

@@ -413,6 +413,18 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     streak: FailureStreak | None = None  # in a stage with limits for calls
 
 
+def get_piece_span(output: MapOutput) -> PartSpan:
+    """Return the records of a piece, or of the last output of an attempt that can make pieces."""
+    assert output.kept is not None
+    assert output.kept.part.span is not None
+    return output.kept.part.span
+
+
+def add_counts(counts: Iterable[Counts]) -> Counts:
+    """Return the counts of an attempt, from those of its pieces and of its last output."""
+    return Counts(*map(sum, zip(*map(msgspec.structs.astuple, counts), strict=True)))
+
+
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The part of the result that a reduce attempt has made."""
 

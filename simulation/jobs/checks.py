@@ -66,7 +66,8 @@ def _parts_of_tasks(scheduler: JobScheduler) -> tuple[OutputPart | None, ...]:
     if not ledger.stage.is_map_only:
         return tuple(task.part for task in ledger.finals[ledger.replaced :])
     outputs = (task.output for task in ledger.map_tasks())
-    return tuple(output.kept.part if output and output.kept else None for output in outputs)
+    kept = (output.kept if output else None for output in outputs)
+    return tuple(replace(each.part, span=None) if each else None for each in kept)
 
 
 def _check_tasks(scheduler: JobScheduler) -> None:
@@ -324,6 +325,8 @@ class SchedulerCheck:
         assert id_.stage == self._scheduler.ledger.stage.number, f"{id_} is of another stage"
         place = id_.phase, id_.task, id_.first
         expected = self._started.get(place, 0)
+        if place not in self._started and self._scheduler.ledger.stage.can_have_pieces:
+            expected = id_.number  # the task after a piece goes on with the numbers
         assert id_.number == expected, f"{id_} is not the next, which is {expected + 1}"
         self._started[place] = id_.number + 1
         node = self._scheduler.nodes.get(start.node)

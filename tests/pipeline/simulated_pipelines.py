@@ -54,7 +54,8 @@ class PipelineWork(UserWork):
         ends = tuple(itertools.accumulate(map(len, inputs)))
         spec = make_job_spec(birth, plan, [*itertools.chain(*inputs)])
         input_bytes = sum(len(split.data) for split in spec.splits)
-        stage_plan = StagePlan(stages, ends, plan.nodes * plan.slots, streams=self.streams)
+        streaming = {"streams": self.streams, "has_loop": self.streams and plan.seed % 2 == 0}
+        stage_plan = StagePlan(stages, ends, plan.nodes * plan.slots, **streaming)
         return replace(spec, partitions=1, bounds=b"", input_bytes=input_bytes, plan=stage_plan)
 
     def wrong(self, ending):

@@ -109,6 +109,32 @@ def test_limits_hold_and_each_record_has_one_outcome(server, runs, seeds):
     assert repeats
 
 
+class StreamedLabels(NamedTuple):
+    pipeline: object
+
+    def wrong(self, items, counters):
+        numbers = [number for _, number in items]
+        return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 40), marks=pytest.mark.slow)])
+def test_pieces_never_change_and_the_limits_hold(server, runs, seeds):
+    takeovers = pieces = 0
+    for seed in seeds:
+        limits = LIMITS[(0, 1, 3)[seed % 3]]
+        labelled = server.read([*range(RECORDS)]).map(lambda n: (os.urandom(8), n), **limits)
+        plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
+        runs.clear()
+        verdict, work = simulate_case(StreamedLabels(labelled), plan, streams=True)
+        problem = verdict.violation or find_excess(runs, limits, plan.nodes * plan.slots)
+        assert problem is None, f"seed {seed}"
+        takeovers += verdict.takeovers
+        pieces += len(work.ending.parts) - len(runs) if work.ending else 0
+    assert takeovers
+    assert pieces > len(seeds)
+
+
 def calm_plan(monkeypatch, *acts):
     monkeypatch.setattr("simulated_pipelines.spread_over_stages", lambda plan, stages: plan)
     return replace(draw_plan(3), calm=False, nodes=5, slots=1, splits=4, heavy=True, acts=acts)

@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -34,6 +34,7 @@ from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.calls.pacing import Pacer
+from map_reduce.execution.calls.pieces import PieceCutter
 from map_reduce.execution.calls.printing import divert_streams, write_printed
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.used_answers import UsedAnswers
@@ -79,7 +80,12 @@ _state = _StageState()
 
 
 class AttemptCalls:
-    """The calls of one attempt. The arguments are those of ``run_attempt``."""
+    """The calls of one attempt. The arguments are those of ``run_attempt``.
+
+    Attributes:
+        can_end_piece: whether the output so far could be handed over.
+        piece_end: the record before which the current piece has ended; 0 if it has not.
+    """
 
     def __init__(
         self,
@@ -108,6 +114,14 @@ class AttemptCalls:
         self._warnings: Warnings = ()
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
+        end = count_split_records(order.work.split) if order.work.last is None else order.work.last
+        self._records = range(order.work.first, end or 0)
+        self._cutter = PieceCutter(
+            self._records, self._calls.pieces_max, self._calls.piece_step, self._buffer
+        )
+        self._started = self._retried = 0  # the calls that earlier pieces have counted
+        self.can_end_piece: Callable[[], bool] = lambda: False
+        self.piece_end = 0
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -154,11 +168,10 @@ class AttemptCalls:
         return EarlierCalls(self._managed, of_attempts, _state.cached_calls, has_cache=has_cache)
 
     def _create_dispatcher(self) -> Dispatcher:
-        order, work = self._order, self._work
-        end = count_split_records(work.split) if work.last is None else work.last
+        order = self._order
         rules = DispatchRules(
             self._calls.allowance,
-            records=(end or 0) - work.first,
+            records=len(self._records),
             timeout_s=order.rules.timeout_s,
             journal_s=JOURNAL_S_SOON if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
@@ -230,6 +243,8 @@ class AttemptCalls:
             raise FunctionError(f"Retry(on=…) has raised {format_error(error)}") from error
         write_printed(call.printed)
         self._last_error = call.error
+        if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):
+            self._end_piece_if_due(number + 1)
         if call.error is not None:
             raise call.error
         for name, amount in call.counters.items():
@@ -240,6 +255,18 @@ class AttemptCalls:
             self._warnings = self._answers.add(limits.step, call.list_answer_ids())
         self._streak = FailureStreak(self._streak.successes + 1)
         return call.result
+
+    def _end_piece_if_due(self, following: int) -> None:
+        stops = self._order.skipping is None
+        if self.can_end_piece() and self._cutter.ends_before(following, stops_at_error=stops):
+            self._tracker.window.end_piece()
+            self.piece_end = self._tracker.window.last or 0
+
+    def begin_next_piece(self) -> None:
+        """Let the map loop go on after the piece that has ended."""
+        self._tracker.window.begin_next_piece(self._work.last)
+        self._cutter.begin_piece(self.piece_end)
+        self.piece_end = 0
 
     def _tell_origin(self) -> Origin | None:
         if threading.get_ident() != self._thread_id and not self._is_serial:
@@ -279,15 +306,17 @@ class AttemptCalls:
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
     def add_to(self, output: MapOutput) -> MapOutput:
-        """Return an attempt's output with the figures of its calls."""
+        """Return an output with the figures of the calls since the last piece."""
         status = self._tracker.call_status()
         assert status is not None
         counts = replace(
             output.counts,
             records_reused=self._records_reused,
-            calls_started=status.started,
-            calls_retried=status.retried,
+            calls_started=status.started - self._started,
+            calls_retried=status.retried - self._retried,
         )
         warnings = join_warnings(output.tally.warnings, self._warnings)
         tally = replace(output.tally, warnings=warnings, answers=self._answers.of_attempt())
+        self._started, self._retried = status.started, status.retried
+        self._records_reused, self._answers = 0, UsedAnswers()
         return replace(output, counts=counts, tally=tally, streak=self._streak)

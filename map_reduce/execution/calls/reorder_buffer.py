@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 
 from map_reduce.execution.calls.outcomes import RecordCall
@@ -46,7 +47,7 @@ class ReorderBuffer:
             call.item = None
             self._calls[call.number] = call
             self._size_bytes += call.size_bytes
-            if call.number == self._needed:
+            if call.number <= self._needed + 1:
                 self._changed.notify()
 
     def fail(self, error: BaseException) -> None:
@@ -54,6 +55,14 @@ class ReorderBuffer:
         with self._changed:
             self._error = error
             self._changed.notify()
+
+    def peek(self, number: int, until_s: float) -> RecordCall | None:
+        """Return the outcome of the record after the one that was taken last, and leave it here.
+        If its calls can run already, wait for it until that time of the monotonic clock."""
+        with self._changed:
+            if number not in self._calls and self.has_room_for(number):
+                self._changed.wait_for(lambda: number in self._calls, until_s - time.monotonic())
+            return self._calls.get(number)
 
     def take(self, number: int) -> RecordCall:
         """Wait for the outcome of a record. Raises the error of :meth:`fail`."""

@@ -161,7 +161,8 @@ class StepMeter:
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
-        """Return the figures of the attempt, which has ended with these counts."""
+        """Return the figures of the attempt or piece that has ended with these counts, and begin
+        those of the next piece."""
         self.keep_counts()
         items_in, items_out = Counter[StepFigures](), Counter[StepFigures]()
         output, feed, kept = self._stage.output, self._feed, self._kept
@@ -181,6 +182,8 @@ class StepMeter:
             items_in.update(dict.fromkeys(self._map.entries.get(number, ()), count))
             items_out.update(dict.fromkeys(self._map.exits.get(number, ()), count))
         seconds = self._seconds.copy()
+        self._seconds.clear()
+        kept.clear()
         return tuple(
             replace(
                 step,

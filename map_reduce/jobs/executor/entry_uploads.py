@@ -1,4 +1,4 @@
-"""Stores the files that an attempt makes while it runs: entries of the cache, and journals."""
+"""Stores the files that an attempt makes while it runs: entries of the cache, journals, pieces."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from map_reduce.jobs.effects import Driver, ThreadGroup, as_steps
+from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, as_steps
 
 
 class EntryUploads:
@@ -27,9 +27,13 @@ class EntryUploads:
 
     def add(self, name: str, path: Path) -> None:
         """Store a file in another thread."""
+        self.start(as_steps(partial(self._store, name, path)))
+
+    def start(self, steps: Steps[None]) -> None:
+        """Run steps that store something, in another thread."""
         with self._lock:
             self._pending += 1
-        self._driver.start(ThreadGroup.STORERS, as_steps(partial(self._put, name, path)))
+        self._driver.start(ThreadGroup.STORERS, self._run(steps))
 
     @contextmanager
     def expecting(self) -> Iterator[None]:
@@ -54,9 +58,9 @@ class EntryUploads:
                 return
         then()
 
-    def _put(self, name: str, path: Path) -> None:
+    def _run(self, steps: Steps[None]) -> Steps[None]:
         try:
-            self._store(name, path)
+            yield from steps
         finally:
             self._finish_one()
 

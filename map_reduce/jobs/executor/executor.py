@@ -28,6 +28,7 @@ import msgspec
 
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, as_steps
+from map_reduce.jobs.executor.attempt_files import AttemptFiles, PieceFiles
 from map_reduce.jobs.executor.checks import FunctionChecker
 from map_reduce.jobs.executor.fetch import InputFetcher, IsWanted, fetch_failure
 from map_reduce.jobs.executor.output_store import OutputStore, is_inline
@@ -65,7 +66,8 @@ from map_reduce.messages import (
     get_split_pieces,
     names,
 )
-from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
+from map_reduce.messages.base import NOT_DECODABLE
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
@@ -342,16 +344,10 @@ class Executor:
             self._fetcher.forget(order.attempt)
 
     def _submit(self, order: StartAttempt, local: LocalInput) -> None:
-        bad_records: Path | None = None
-
-        def take_file(take_other: Callable[[str, Path], None], name: str, path: Path) -> None:
-            nonlocal bad_records
-            if name == BAD_RECORDS_FILE:
-                bad_records = path
-            else:
-                take_other(name, path)
+        files = AttemptFiles()
 
         def ended(outcome: Outcome, output: OutputData) -> None:
+            bad_records = files.bad_records
             is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
             if bad_records is not None:
                 steps = self._finish(order, outcome, output, bad_records)
@@ -366,20 +362,20 @@ class Executor:
             gave_back = partial(self._reporter.report_rest, order)
             wrote = partial(self._printed.add, order.attempt.job_id)
             local = local._replace(digests=self._outputs.digests)
-            assignment = Assignment(order, local, ended, gave_back, wrote)
+            assignment = Assignment(order, local, ended, gave_back, wrote, files.add)
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)
             if (put := self._entry_storer(order)) is not None:
                 from map_reduce.jobs.executor import entry_uploads
 
                 uploads = entry_uploads.EntryUploads(self._driver, put)
-                assignment.made_entry = uploads.add
+                files.take_entry = uploads.add
+                files.take_piece = lambda piece: uploads.start(self._store_piece(order, piece))
                 if assignment.calls is not None:
                     assignment.supervised = uploads.expecting
                     with self._lock:
                         self._uploads[order.attempt] = uploads
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
-            assignment.made_entry = partial(take_file, assignment.made_entry)
             self._pool.submit(assignment)
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
@@ -390,7 +386,9 @@ class Executor:
         work, store = order.work, self._cache
         if not isinstance(work, MapWork):
             return None
-        if work.calls is not None and self._journals is not None:
+        if work.calls is not None:
+            if self._journals is None:
+                return lambda name, path: path.unlink()
             return partial(
                 self._journals().put, order.attempt, work.calls, partial(self._is_wanted, order)
             )
@@ -401,6 +399,50 @@ class Executor:
         owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
         locate = work.cache.locate
         return lambda file_name, path: store.put(*locate(file_name), path, owner)
+
+    def _store_piece(self, order: StartAttempt, files: PieceFiles) -> Steps[None]:
+        """Store a piece of a running attempt, and report it. If that fails, the attempt does."""
+        if not self._is_wanted(order):
+            _delete_files(*files)
+            return
+        try:
+            piece = yield from self._store(
+                order, files.read_output(), files.results, files.bad_records
+            )
+        except (OSError, *NOT_DECODABLE) as error:
+            piece = self._storing_failure(error)
+        _delete_files(files.description, files.bad_records)
+        if not isinstance(piece, MapOutput):
+            self._pool.stop(*msgspec.structs.astuple(order.attempt))
+            yield from self._finish(order, piece, files.results)
+            return
+        with self._lock:
+            is_wanted = self._state.note_piece(order, piece)
+        if not is_wanted:
+            self._outputs.discard(piece)
+        self._totals.add_output(order.attempt.phase, piece)
+        self._reporter.report_pieces([order.attempt])
+
+    def _store(
+        self, order: StartAttempt, outcome: Outcome, output: OutputData, bad_records: Path | None
+    ) -> Steps[Outcome]:
+        """Store an output. Returns the outcome with the names of its blocks, or a failure."""
+        try:
+            outcome = yield from self._outputs.put(order, outcome, output)
+            if bad_records is not None:
+                outcome = yield from self._outputs.put_bad_records(
+                    order.attempt, outcome, bad_records
+                )
+        except Exception as error:  # a full disk or a defect: the master must learn of it
+            if not isinstance(error, MapReduceError | OSError):
+                log.exception("the output of %s could not be kept", order.attempt)
+            return self._storing_failure(error)
+        return outcome
+
+    def _storing_failure(self, error: Exception) -> Failed:
+        message = f"node {self._me.member.address} could not store a result: {error}"
+        failure = Failure("ClusterError", message)
+        return Failed(failure, retry=True, is_local=isinstance(error, OSError))
 
     def _finish(
         self,
@@ -414,18 +456,7 @@ class Executor:
         if not self._is_wanted(order):
             _delete_files(output, bad_records)
             return
-        try:
-            outcome = yield from self._outputs.put(order, outcome, output)
-            if bad_records is not None:
-                outcome = yield from self._outputs.put_bad_records(
-                    order.attempt, outcome, bad_records
-                )
-        except Exception as error:  # a full disk or a defect: the master must learn of it
-            if not isinstance(error, MapReduceError | OSError):
-                log.exception("the output of %s could not be kept", order.attempt)
-            message = f"node {self._me.member.address} could not store a result: {error}"
-            failure = Failure("ClusterError", message)
-            outcome = Failed(failure, retry=True, is_local=isinstance(error, OSError))
+        outcome = yield from self._store(order, outcome, output, bad_records)
         _delete_files(bad_records)
         with self._lock:
             self._state.ended(order, outcome)

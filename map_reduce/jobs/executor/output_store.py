@@ -81,7 +81,7 @@ class OutputStore:
             if part.ref is not None and isinstance(output, Path):
                 part = yield from self._put_file(order, part, output)
             elif isinstance(order.work, ReduceWork):
-                part = yield from _put_inline(_result_name(order), part, INLINE_RESULT_BYTES_MAX)
+                part = yield from _put_inline(_result_name(order, part), part, INLINE_RESULT_BYTES_MAX)
             return msgspec.structs.replace(outcome, part=part)
         if isinstance(outcome, MapOutput) and outcome.kept is not None:
             kept = yield from self._put_kept(order, outcome.kept, output)
@@ -101,8 +101,10 @@ class OutputStore:
         """Store the file with what an attempt has left out, and name it in the outcome's tally."""
         if not isinstance(outcome, MapOutput | ReduceOutput):
             return outcome
+        kept = outcome.kept if isinstance(outcome, MapOutput) else None
+        piece = 0 if kept is None else _piece_end(kept.part)
         digest = _digest_file(path) if self.digests else UNCHECKED
-        ref = BlockRef(names.bad_records(attempt), path.stat().st_size, digest)
+        ref = BlockRef(names.bad_records(attempt, piece), path.stat().st_size, digest)
         yield PutFile(ref, str(path))
         tally = msgspec.structs.replace(outcome.tally, bad_blocks=(ref,))
         return msgspec.structs.replace(outcome, tally=tally)
@@ -114,7 +116,7 @@ class OutputStore:
         if isinstance(output, Path):
             part = yield from self._put_file(order, part, output)
         else:
-            part = yield from _put_inline(_result_name(order), part, KEPT_INLINE_BYTES_MAX)
+            part = yield from _put_inline(_result_name(order, part), part, KEPT_INLINE_BYTES_MAX)
         if sample is not None:
             name = names.sample(order.attempt)
             sample = yield from _put_inline(name, sample, KEPT_INLINE_BYTES_MAX)
@@ -122,7 +124,7 @@ class OutputStore:
 
     def _put_file(self, order: StartAttempt, part: OutputPart, path: Path) -> Steps[OutputPart]:
         assert part.ref is not None
-        choices = [_result_name(order, choice) for choice in range(CHOICES)]
+        choices = [_result_name(order, part, choice) for choice in range(CHOICES)]
         ref = msgspec.structs.replace(part.ref, name=self._choose_name(choices, part.size_bytes))
         yield PutFile(ref, str(path))
         return msgspec.structs.replace(part, ref=ref)
@@ -150,8 +152,13 @@ class OutputStore:
             self._store.delete_prefix(prefix)
 
 
-def _result_name(order: StartAttempt, choice: int = 0) -> str:
-    return names.result(order.attempt, choice, intermediate=order.is_intermediate)
+def _result_name(order: StartAttempt, part: OutputPart, choice: int = 0) -> str:
+    piece = _piece_end(part)
+    return names.result(order.attempt, choice, intermediate=order.is_intermediate, piece=piece)
+
+
+def _piece_end(part: OutputPart) -> int:
+    return 0 if part.span is None else part.span.end
 
 
 def _digest_file(path: Path) -> bytes:

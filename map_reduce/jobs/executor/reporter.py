@@ -29,6 +29,7 @@ from map_reduce.messages import (
     JobOver,
     JobStatus,
     NoJob,
+    PiecesMade,
     Rest,
     Running,
     StartAttempt,
@@ -121,6 +122,23 @@ class MasterReporter:
             with self._lock:
                 self._state.rest_reported(message)
 
+    def report_pieces(self, attempts: Iterable[AttemptId]) -> None:
+        """Report the pieces that masters have not confirmed, in place of reports that still wait.
+        If a master does not accept them, they are sent again with the heartbeats."""
+        for attempt in attempts:
+            with self._lock:
+                report = self._state.piece_report(attempt, self._me.member)
+            if report is not None:
+                master, message = report
+                answered = partial(self._on_pieces_answer, message)
+                self._post.put(master, (PiecesMade, attempt), message, answered)
+        self._post.flush()
+
+    def _on_pieces_answer(self, message: PiecesMade, answer: Answer | ClusterError) -> None:
+        if isinstance(answer, Done):
+            with self._lock:
+                self._state.pieces_reported(message)
+
     def report_ends(self, orders: Iterable[StartAttempt]) -> None:
         """Report that attempts have ended. If a master does not accept a report, it is sent
         again with the heartbeats."""
@@ -167,12 +185,14 @@ class MasterReporter:
             due = self._state.heartbeats_due()
             unreported = [o for o in orders if o.attempt in self._state.unreported]
             with_rests = [o for o in orders if o.attempt in self._state.unreported_rests]
+            with_pieces = list(self._state.pieces)
         self.report_ends(
             order
             for order in unreported
             if not self._post.has(masters[order.attempt.job_id], order.attempt)
         )
         self._send_rests(with_rests)
+        self.report_pieces(with_pieces)
         self.invite(again=True)
         silent: set[Address] = set()  # wait for each master only once in a round
         by_job: dict[str, list[Running]] = {}

@@ -19,6 +19,8 @@ The node keeps an attempt from the master's order until the master has accepted 
   (``admission.py``).
 - **Returned input records** (``scheduling/task_sizer.py``). The node reports them until the master
   confirms. A new master learns the input record before which the attempt ends.
+- **Pieces** (``execution/calls/pieces.py``). The node reports them until the master confirms, and
+  reports all of them again to a new master.
 - **Silence.** If a master does not answer or does not know the job, the node asks the job's
   watchers. It gives a job up only if no node has known it for a long time.
 - **The end** of a job is announced only by nodes that know it from the job's record. It is
@@ -36,6 +38,7 @@ import msgspec
 
 from map_reduce.jobs.executor.admission import Admission
 from map_reduce.jobs.executor.kept_outcomes import KeptOutcomes
+from map_reduce.jobs.executor.kept_pieces import KeptPieces
 from map_reduce.messages import (
     AdoptJob,
     AllowCalls,
@@ -53,6 +56,7 @@ from map_reduce.messages import (
     Message,
     No,
     Outcome,
+    PiecesMade,
     ReduceOutput,
     Rest,
     RoomAgain,
@@ -122,6 +126,7 @@ class ExecutorState:
         self.unreported: dict[AttemptId, Outcome] = {}
         self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
         self.call_links: dict[AttemptId, call_link.CallLink] = {}
+        self.pieces: dict[AttemptId, KeptPieces] = {}
         self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
         self._jobs: dict[str, _ServedJob] = {}
         self._refused: dict[str, _RefusedJob] = {}  # jobs that were refused for lack of room
@@ -249,6 +254,7 @@ class ExecutorState:
         for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
             known.pop(attempt, None)
         self.call_links.pop(attempt, None)
+        self.pieces.pop(attempt, None)
 
     def end_job(self, job_id: str) -> None:
         for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:
@@ -285,6 +291,23 @@ class ExecutorState:
         if job is not None and job.epoch == message.epoch and known:
             del self.unreported_rests[message.attempt]
 
+    def note_piece(self, order: StartAttempt, piece: MapOutput) -> bool:
+        """Keep a stored piece. Returns False if its attempt is no longer wanted."""
+        if is_wanted := self.is_wanted(order):
+            self.pieces.setdefault(order.attempt, KeptPieces(order.attempt.first)).add(piece)
+        return is_wanted
+
+    def piece_report(self, attempt: AttemptId, me: Member) -> tuple[Address, PiecesMade] | None:
+        """Return the master and the report about an attempt's pieces; None if none is due."""
+        job, kept = self._jobs.get(attempt.job_id), self.pieces.get(attempt)
+        if job is None or kept is None or not (pieces := kept.unconfirmed(job.epoch)):
+            return None
+        return job.master, PiecesMade(attempt, job.epoch, me, pieces)
+
+    def pieces_reported(self, message: PiecesMade) -> None:
+        if (kept := self.pieces.get(message.attempt)) is not None:
+            kept.confirm(message.epoch, message.pieces[-1])
+
     def ended(self, order: StartAttempt, outcome: Outcome) -> None:
         if self.is_wanted(order):
             self.unreported[order.attempt] = outcome
@@ -299,7 +322,9 @@ class ExecutorState:
         outcome = self.unreported.get(order.attempt)
         if job is None or outcome is None or not self.is_wanted(order):
             return None
-        return job.master, AttemptEnded(order.attempt, job.epoch, me, outcome)
+        kept = self.pieces.get(order.attempt)
+        pieces = () if kept is None else tuple(kept.in_order)
+        return job.master, AttemptEnded(order.attempt, job.epoch, me, outcome, pieces)
 
     def reported(self, attempt: AttemptId, epoch: int) -> None:
         """Note that the master of an epoch accepted a report, unless there is another by now."""

@@ -39,8 +39,12 @@ class WorkCounter:
         """Add an attempt at a task that this node carried out."""
         with self._lock:
             self._attempts[phase, isinstance(outcome, Failed)] += 1
-            if not isinstance(outcome, MapOutput | ReduceOutput):
-                return
+        if isinstance(outcome, MapOutput | ReduceOutput):
+            self.add_output(phase, outcome)
+
+    def add_output(self, phase: str, outcome: MapOutput | ReduceOutput) -> None:
+        """Add the work that went into the output of an attempt, or into a piece of it."""
+        with self._lock:
             if phase == "reduce":
                 self._shuffled_bytes += outcome.counts.bytes_in
             else:

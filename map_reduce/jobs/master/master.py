@@ -93,6 +93,7 @@ from map_reduce.messages import (
     JobStatus,
     Message,
     NoJob,
+    PiecesMade,
 )
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
@@ -118,7 +119,7 @@ RETRY_S = 0.25
 
 def reported_job_id(report: AttemptReport | AttemptsRunning) -> str:
     """The id of the job that a node's report is about."""
-    if isinstance(report, AttemptEnded | GivenBack):
+    if isinstance(report, AttemptEnded | GivenBack | PiecesMade):
         return report.attempt.job_id
     return report.job_id
 

@@ -15,7 +15,7 @@ run out, nothing is handed out, and adopted attempts only keep what they report.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 
 import msgspec
@@ -38,6 +38,13 @@ TRICKLE = 0.02
 
 RATE_STEP = 0.02
 """A smaller relative change of a rate is not worth an order."""
+
+HANDOVER_S = 4.0
+"""An attempt that is preferred gets only as much as lets it run for this long. So its share moves
+on gradually, and before it is idle."""
+
+PREFERRED_CALLS_MAX = 256
+"""It gets no more calls than this, since one process has to make them."""
 
 VERSIONS_PER_EPOCH = 1 << 40
 
@@ -182,13 +189,15 @@ class CallShares:
             return share.allowance
         return None
 
-    def rebalance(self, waiting: int, now_s: float) -> Iterator[tuple[AttemptId, Allowance]]:
+    def rebalance(
+        self, waiting: int, now_s: float, *, in_order: bool = False
+    ) -> Iterator[tuple[AttemptId, Allowance]]:
         """Yield the allowances that move shares to the attempts that can use them, and that make
-        room for so many ``waiting`` ones."""
+        room for so many ``waiting`` ones. ``in_order``: prefer those with earlier input."""
         if not (self._can_change and self.is_limited and self._shares) or self._is_closed(now_s):
             return
         free_calls, free_rate = self._free(now_s)
-        targets = self._targets(waiting, now_s)
+        targets = self._targets(waiting, now_s, self._claims() if in_order and not waiting else {})
         for (attempt, share), (calls, rate) in zip(self._shares.items(), targets, strict=False):
             current = share.allowance
             assert current is not None
@@ -203,17 +212,34 @@ class CallShares:
                     free_rate = max(0.0, free_rate - max(0.0, rate - share.held_rate))
                 yield attempt, self._allow(share, calls, rate, now_s)
 
-    def _targets(self, waiting: int, now_s: float) -> Iterator[tuple[int, float]]:
+    def _claims(self) -> dict[int, float]:
+        """The part of the limits that each attempt can claim, by its position among the shares, and
+        in the order of the input."""
+        paces = [share.pace_per_s for share in self._shares.values()]
+        if not any(map(math.isfinite, paces)):
+            return {}
+        calls_soon = max(1.0, HANDOVER_S * sum(filter(math.isfinite, paces)))
+        part_max = min(1.0, PREFERRED_CALLS_MAX / self._limits.concurrency)
+        ranked = sorted(enumerate(self._shares.items()), key=lambda each: _place(each[1][0]))
+        return {
+            index: min(part_max, (share.status.wanted - share.status.admitted) / calls_soon)
+            for index, (_, share) in ranked
+            if share.status is not None
+        }
+
+    def _targets(
+        self, waiting: int, now_s: float, claims: Mapping[int, float]
+    ) -> Iterator[tuple[int, float]]:
         """The calls and the rate that each attempt should have."""
         shares, newcomers = self._shares.values(), [math.inf] * waiting
-        claims = len(shares) + waiting
-        calls, rates = [1] * claims, [math.inf] * claims
+        attempts = len(shares) + waiting
+        calls, rates = [1] * attempts, [math.inf] * attempts
         if concurrency := self._limits.concurrency:
             wanted = [share.wanted_calls(now_s) for share in shares]
-            calls = _round_parts(divide_fairly(concurrency, wanted + newcomers))
+            calls = _round_parts(divide_by_claims(concurrency, wanted + newcomers, claims, 1))
         if rate := self._limits.rate_per_s:
-            wanted = [max(TRICKLE * rate / claims, share.wanted_rate(now_s)) for share in shares]
-            rates = divide_fairly(rate, wanted + newcomers)
+            wanted = [max(TRICKLE * rate / attempts, share.wanted_rate(now_s)) for share in shares]
+            rates = divide_by_claims(rate, wanted + newcomers, claims, rate / max(1, concurrency))
         return zip(calls, rates, strict=True)
 
     def _confirm_adopted(self, share: _AttemptShare, status: CallStatus, now_s: float) -> Allowance:
@@ -277,6 +303,31 @@ def divide_fairly(total: float, wanted: Sequence[float]) -> list[float]:
         parts[index] = min(wanted[index], left / (len(wanted) - served))
         left -= parts[index]
     return [part + max(0.0, left) / len(parts) for part in parts]
+
+
+def divide_by_claims(
+    total: float, wanted: Sequence[float], claims: Mapping[int, float], least: float
+) -> list[float]:
+    """Divide ``total`` fairly, except that claims for more are met first, in their order.
+
+    Args:
+        claims: fractions of the total, by their positions in ``wanted``.
+        least: what remains for each of the others.
+    """
+    parts, others = dict[int, float](), list(range(len(wanted)))
+    for index, claim in claims.items():
+        left = total - sum(parts.values())
+        part = min(claim * total, wanted[index], left - least * (len(others) - 1))
+        if len(others) > 1 and part > left / len(others):
+            parts[index] = part
+            others.remove(index)
+    fair = divide_fairly(total - sum(parts.values()), [wanted[index] for index in others])
+    parts.update(zip(others, fair, strict=True))
+    return [parts[index] for index in range(len(wanted))]
+
+
+def _place(attempt: AttemptId) -> tuple[int, int]:
+    return attempt.task, attempt.first
 
 
 def _round_parts(parts: Sequence[float]) -> list[int]:

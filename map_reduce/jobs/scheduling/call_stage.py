@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -11,11 +11,16 @@ from map_reduce.errors import ConfigError
 from map_reduce.jobs.scheduling.breaker import CircuitBreaker
 from map_reduce.jobs.scheduling.call_budget import CallBudget
 from map_reduce.jobs.scheduling.call_shares import CallShares
-from map_reduce.jobs.scheduling.call_tasks import count_streamed_records, divide_among_lanes
+from map_reduce.jobs.scheduling.call_tasks import (
+    can_prefer_first_lane,
+    count_pieces,
+    count_streamed_records,
+    divide_among_lanes,
+)
 from map_reduce.jobs.scheduling.effects import Allow
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import NodeTable
-from map_reduce.jobs.scheduling.tasks import Attempt, Task
+from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, Task
 from map_reduce.messages import (
     AttemptId,
     CallProgress,
@@ -26,6 +31,7 @@ from map_reduce.messages import (
     MapOutput,
     MapWork,
     Work,
+    add_counts,
 )
 
 RATE_WINDOW_S = 5.0
@@ -74,11 +80,15 @@ class CallStage:
         return min(slots, self.limits.concurrency or slots)
 
     @property
+    def _is_awaited(self) -> bool:
+        """Whether a loop waits for the results of a stage with a concurrency."""
+        return self._ledger.stage.can_have_pieces and self._ledger.stage.has_loop
+
+    @property
     def has_short_tasks(self) -> bool:
         """Whether each task is cut to :meth:`task_records` when it begins."""
-        stage = self._ledger.stage
-        is_awaited = stage.streams and stage.has_loop
-        return bool(is_awaited and stage.records_at_a_time and self.limits.concurrency)
+        can_prefer = self._can_change and can_prefer_first_lane(self.limits, self._lanes)
+        return self._is_awaited and not can_prefer
 
     def task_records(self) -> int:
         return count_streamed_records(self.limits, max(1, self._lanes), self._record_s)
@@ -132,6 +142,10 @@ class CallStage:
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
         calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
+        stage = self._ledger.stage
+        if stage.can_have_pieces and self._can_change and isinstance(task, MapTask):
+            pieces = count_pieces(self._ledger, task)
+            calls = replace(calls, pieces_max=pieces, piece_step=stage.records_at_a_time)
         return replace(work, cache=None, calls=calls)
 
     def note(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
@@ -147,14 +161,15 @@ class CallStage:
         if (allowance := self.shares.note(attempt.id, status, now_s, total)) is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
-    def note_output(self, attempt: Attempt, output: MapOutput, now_s: float) -> None:
+    def note_output(
+        self, attempt: Attempt, output: MapOutput, pieces: Sequence[MapOutput], now_s: float
+    ) -> None:
         """Count the calls that an attempt has made since its last status."""
-        self._count(attempt.id, output.counts.calls_started, output.counts.calls_retried)
-        self.settle(attempt, output.counts.calls_started)
-        if output.counts.calls_started:
-            self._record_s = output.counts.wall_s / min(
-                output.counts.calls_started, output.counts.records_in or 1
-            )
+        counts = add_counts(each.counts for each in (*pieces, output))
+        self._count(attempt.id, counts.calls_started, counts.calls_retried)
+        self.settle(attempt, counts.calls_started)
+        if counts.calls_started:
+            self._record_s = counts.wall_s / min(counts.calls_started, counts.records_in or 1)
         if output.streak is not None:
             self.breaker.note(attempt.id, output.streak, now_s)
 
@@ -173,7 +188,9 @@ class CallStage:
 
     def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:
         """Yield the orders that move shares, with room for so many ``waiting`` tasks."""
-        for id_, allowance in self.shares.rebalance(self.count_startable(waiting), now_s):
+        in_order = self._is_awaited and not self.has_short_tasks
+        startable = self.count_startable(waiting)
+        for id_, allowance in self.shares.rebalance(startable, now_s, in_order=in_order):
             yield Allow(self._attempts[id_].node.member, id_, allowance)
 
     def sample(self, now_s: float) -> None:

@@ -4,9 +4,10 @@ An attempt has fewer and fewer calls in flight towards its end. So the best is o
 *lane*, that is, for each attempt that runs at a time. Stored parts are first joined into large
 splits, in the same way by every master. These are then divided by the slots that the cluster has.
 
-The results of a task arrive together. So if a loop waits for them, tasks take a few seconds, and
-each is cut when it begins. That has a price, which other runs do not pay: a lane begins its next
-task only when the slowest call of the last one has ended.
+If the stage streams, its attempts hand over their results in pieces. A loop wants the first results
+first, so the first lane gets most of the calls (``call_shares.py``). That is impossible if there
+are fewer than two calls for each lane, and on an engine. Then tasks take a few seconds, and each is
+cut when it begins.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import math
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.states import TaskState
+from map_reduce.jobs.scheduling.tasks import MapTask
 from map_reduce.messages import CallLimits
 
 JOINED_BYTES_MAX = 64 << 20
@@ -23,11 +25,19 @@ JOINED_BYTES_MAX = 64 << 20
 LANE_RECORDS_MIN = 32
 """Fewer records are not worth another process."""
 
+PIECES_SHARE = 0.75
+"""The part of the ledger's room that pieces can fill. Failures and preemption need the rest."""
+
 STREAMED_CALLS_S = 4.0
-"""How long a task should take if a loop waits for its results."""
+"""How long a short task should take."""
 
 ROUNDS_MIN = 4
 """But it has at least so many times the calls that it makes at once, or its end costs too much."""
+
+
+def can_prefer_first_lane(limits: CallLimits, lanes: int) -> bool:
+    """Whether one lane can have most of the calls, while each of the others has one."""
+    return limits.concurrency > 2 * (lanes - 1)
 
 
 def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | None) -> int:
@@ -43,6 +53,13 @@ def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | Non
     if limits.rate_per_s:
         records = min(records, STREAMED_CALLS_S * limits.rate_per_s / lanes)
     return math.ceil(records)
+
+
+def count_pieces(ledger: Ledger, task: MapTask) -> int:
+    """Return how many pieces an attempt can make: its part of the room in the ledger."""
+    records_left = sum(head.records or 0 for head in ledger.maps) - ledger.records
+    share = ((task.end or 0) - task.first) / max(1, records_left)
+    return int(PIECES_SHARE * ledger.room_for_parts(task) * min(1.0, share))
 
 
 def divide_among_lanes(ledger: Ledger, lanes: int) -> None:

@@ -359,8 +359,10 @@ class Ledger:
         return task if task.phase == phase else None
 
     def is_winner(self, attempt: AttemptId) -> bool:
+        """Whether the attempt has ended with an output that counts, as far as the ledger can tell.
+        An attempt that has won with a piece can still run."""
         task = self.task_of(attempt)
-        return task is not None and task.winner == attempt
+        return task is not None and task.winner == attempt and not self.stage.can_have_pieces
 
     def parts(self) -> tuple[OutputPart, ...]:
         """The parts of the result, in order."""

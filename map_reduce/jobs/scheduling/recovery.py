@@ -91,13 +91,24 @@ def adopt(
     for id_, end, member in sorted(_running_attempts(event), key=_length):
         node = nodes.get(member)
         if id_.phase == MapTask.phase and id_.stage == ledger.stage.number:
-            task: Task | None = ledger.part_of(id_.task, id_.first, end)
+            task: Task | None = _find_map_task(ledger, id_, end)
         else:
             task = ledger.task_of(id_)
         if node is None or task is None or not _is_wanted(task, id_, node):
             yield id_, member
         elif id_ not in running.attempts:
             running.begin(id_, task, node, ledger.size_bytes(task), now_s).taken = True
+
+
+def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask | None:
+    """The task of a running attempt. It begins after the pieces that the ledger has."""
+    first, task = id_.first, ledger.task_of(id_)
+    while ledger.stage.can_have_pieces and isinstance(task, MapTask) and task.winner is not None:
+        if task.following is None or (end is not None and task.following.first >= end):
+            return None
+        task = task.following
+        first = task.first
+    return ledger.part_of(id_.task, first, end)
 
 
 def _running_attempts(event: TakenOver) -> Iterator[tuple[AttemptId, int | None, Member]]:

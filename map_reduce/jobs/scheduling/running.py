@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.states import TaskStep
-from map_reduce.jobs.scheduling.tasks import REST_S_MAX, Attempt, NodeState, ReduceTask, Task
+from map_reduce.jobs.scheduling.tasks import REST_S_MAX, Attempt, MapTask, NodeState, ReduceTask, Task
 from map_reduce.messages import AttemptId, Counts, Running
 from map_reduce.messages.identifiers import Member
 
@@ -64,12 +64,29 @@ class RunningAttempts:
         if running.bytes_in > attempt.bytes_done:
             attempt.bytes_done, attempt.progressed_s = running.bytes_in, now_s
         if not isinstance(attempt.task, ReduceTask):
-            self._progress.take_back(attempt.counts)
-            attempt.counts = Counts(
-                max(attempt.counts.records_in, running.records),
-                max(attempt.counts.bytes_in, running.bytes_in),
+            piece_records = attempt.task.place[1] - attempt.id.first
+            self._count(
+                attempt,
+                max(attempt.counts.records_in, running.records - piece_records),
+                max(attempt.counts.bytes_in, running.bytes_in - attempt.piece_bytes),
             )
-            self._progress.add(attempt.counts)
+
+    def _count(self, attempt: Attempt, records: int, bytes_in: int) -> None:
+        self._progress.take_back(attempt.counts)
+        attempt.counts = Counts(max(0, records), max(0, bytes_in))
+        self._progress.add(attempt.counts)
+
+    def move_on(self, attempt: Attempt, rest: MapTask, piece: Counts) -> None:
+        """Let an attempt that has made a piece go on with the task for the rest of its records."""
+        done, counts = attempt.task, attempt.counts
+        attempt.task, done.attempts, rest.attempts = rest, (), (attempt,)
+        rest.step(TaskStep.STARTED)
+        # Later attempts go on with the numbers, since these decide how a crash is traced.
+        rest.attempts_begun, rest.withdrawn = done.attempts_begun, max(0, done.attempts_begun - 1)
+        rest.known_bad = tuple(bad for bad in rest.known_bad if bad.position >= rest.first)
+        attempt.size_bytes = rest.size_bytes
+        attempt.piece_bytes += piece.bytes_in
+        self._count(attempt, counts.records_in - piece.records_in, counts.bytes_in - piece.bytes_in)
 
     def behind_others(self, attempt: Attempt, now_s: float) -> None:
         """Note that an attempt waits for a slot that another job has."""

@@ -8,9 +8,9 @@ waits, reads no clock, and sees ids, sizes and times but no user data. The job's
 (``jobs/master/master.py``) passes it events and carries out its effects, in the simulators too.
 
     NodesKnown, AttemptTaken/Refused/Ended,        ┌──────────────┐     Start, Stop, Commit,
-    GivenBack, RoomAgain, AttemptsRunning,      ─▶ │ JobScheduler │ ──▶ then Finish
-    Committed, Tick, Cancel (first TakenOver,      └──────────────┘
-    after another master)
+    GivenBack, PiecesMade, RoomAgain,           ─▶ │ JobScheduler │ ──▶ then Finish
+    AttemptsRunning, Committed, Tick, Cancel       └──────────────┘
+    (first TakenOver, after another master)
 
 The rules:
 
@@ -69,6 +69,9 @@ The rules:
     cannot change (``streaming.py``). Its tasks begin in the order of the input. A failed task ends
     the job only when all records before the failed one are mapped, as it would in a loop. The
     client of an open job adds its splits (FeedJob).
+13. **Pieces.** If a stage with a concurrency streams, its attempts hand over pieces of their output
+    while they run. The task is divided after each piece and committed, and the attempt goes on
+    with the new task. An attempt whose next output does not begin where its task does is lost.
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
 maps, the loss or return of a node, and the start of a reduce task (its message names every map
@@ -119,7 +122,7 @@ from map_reduce.jobs.scheduling.states import (
 from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures
 from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.jobs.scheduling.streaming import PartStream
-from map_reduce.jobs.scheduling.task_divider import TaskDivider
+from map_reduce.jobs.scheduling.task_divider import TaskDivider, is_next_output
 from map_reduce.jobs.scheduling.task_queue import TaskQueue, assign_tasks
 from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
@@ -146,6 +149,7 @@ from map_reduce.messages import (
     MapOutput,
     MapWork,
     OutputPart,
+    PiecesMade,
     Progress,
     ReduceOutput,
     Rest,
@@ -154,6 +158,7 @@ from map_reduce.messages import (
     Running,
     Source,
     count_split_records,
+    get_piece_span,
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import (
@@ -312,6 +317,8 @@ class JobScheduler:
                 self._on_room_again(event.node)
             case GivenBack():
                 self._on_given_back(event)
+            case PiecesMade():
+                self._on_pieces(event)
             case FeedJob() if self.stream is not None:
                 for task in self.stream.feed(event, self._now_s):
                     self.map_queue.add(task)
@@ -693,16 +700,17 @@ class JobScheduler:
             self.nodes.wake(node)
 
     def _on_ended(self, event: AttemptEnded) -> None:
-        attempt = self._running.find(event.attempt, event.node)
-        if attempt is None:
+        if (attempt := self._on_pieces(event)) is None:
             return
         task, outcome = attempt.task, event.outcome
-        self._note_alive(attempt.node)
+        if isinstance(outcome, MapOutput) and not is_next_output(task, outcome):
+            self._lose(attempt, "a piece of its output is missing", stop=False)
+            return
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
         if rest is not None and not self._divide(attempt, rest):
             return
         if self.calls is not None and isinstance(outcome, MapOutput):
-            self.calls.note_output(attempt, outcome, self._now_s)
+            self.calls.note_output(attempt, outcome, event.pieces, self._now_s)
         elif self.calls is not None and isinstance(outcome, Failed):
             self.calls.settle(attempt, outcome.calls_started)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
@@ -715,21 +723,44 @@ class JobScheduler:
             self.nodes.note_task_time(self._now_s - attempt.since_s)
             for other in task.attempts:
                 self._drop(other, stop=True)
-            done = self.ledger.commit(task, attempt.id, attempt.node.member, outcome)
-            if isinstance(done, MapTask):
-                attempt.node.outputs[done] = None
-                self.divider.sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
-                if self.stream is not None:
-                    self.stream.add(done)
-            if not self.ledger.stage.is_open:
-                self.commits.won(done, self._now_s)
-            if not isinstance(done, ReduceTask):
-                self._progress.add(outcome.counts)
-            if (failure := self.retry_policy.excess()) is not None:
-                self._fail(failure)
+            self._accept(task, attempt, outcome)
         else:
             failure = job_failures.wrong_output(attempt.id, event.node, outcome)
             self._on_attempt_failed(attempt, Failed(failure, retry=True))
+
+    def _on_pieces(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
+        """Rule 13. Commit the new pieces of a report. Returns its attempt, if that is in flight."""
+        if (attempt := self._running.find(event.attempt, event.node)) is None:
+            return None
+        self._note_alive(attempt.node)
+        for piece in event.pieces:
+            task = attempt.task
+            if get_piece_span(piece).end <= task.place[1]:
+                continue
+            if (rest := self.divider.cut_after_piece(task, piece)) is None:
+                self._lose(attempt, "a piece of its output does not fit", stop=True)
+                return None
+            self._running.move_on(attempt, rest, piece.counts)
+            self._accept(task, attempt, piece)
+            if self.ending is not None:
+                return None
+        return attempt
+
+    def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
+        """Rule 4. Make an attempt's output count for a task."""
+        winner = replace(attempt.id, first=task.place[1])
+        done = self.ledger.commit(task, winner, attempt.node.member, output)
+        if isinstance(done, MapTask):
+            attempt.node.outputs[done] = None
+            self.divider.sizer.mapped(output.counts.records_in, output.counts.wall_s)
+            if self.stream is not None:
+                self.stream.add(done)
+        if not self.ledger.stage.is_open:
+            self.commits.won(done, self._now_s)
+        if not isinstance(done, ReduceTask):
+            self._progress.add(output.counts)
+        if (failure := self.retry_policy.excess()) is not None:
+            self._fail(failure)
 
     def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
         task = attempt.task

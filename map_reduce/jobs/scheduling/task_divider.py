@@ -11,7 +11,7 @@ from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.task_queue import TaskQueue
 from map_reduce.jobs.scheduling.task_sizer import TaskSizer
 from map_reduce.jobs.scheduling.tasks import MapTask, Task
-from map_reduce.messages import Rest
+from map_reduce.messages import MapOutput, Rest, get_piece_span
 from map_reduce.messages.work import HEAVY_S
 
 
@@ -75,6 +75,14 @@ class TaskDivider:
         self._ledger.part(task, at, task.bytes_before(at))
         return True
 
+    def cut_after_piece(self, task: Task, piece: MapOutput) -> MapTask | None:
+        """Let a task end with a piece of its attempt. Returns the task for the rest; None if the
+        piece is not the next one, or if there is no room for it."""
+        if not isinstance(task, MapTask) or len(task.attempts) > 1:
+            return None
+        fits = self._ledger.fits(task, piece) and is_next_output(task, piece)
+        return task.following if fits and self.cut_off(task, get_piece_span(piece).end) else None
+
     def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue) -> None:
         """Cut off the records that the task's attempt has given back."""
         begun = rest.first - task.first
@@ -87,3 +95,9 @@ class TaskDivider:
             beyond = self._ledger.part(left, rest.known, known_bytes)
             queue.put_back(beyond, in_order=self._ledger.stage.streams)  # it may be the largest
         self._requeue(left, queue)
+
+
+def is_next_output(task: Task, output: MapOutput) -> bool:
+    """Whether an output begins with the task's first record. One without a span always does."""
+    span = None if output.kept is None else output.kept.part.span
+    return span is None or span.first == task.place[1]

@@ -73,6 +73,14 @@ class StageTasks(NamedTuple):
     has_loop: bool = False
     step_items: int = 0
 
+    @property
+    def can_have_pieces(self) -> bool:
+        """Whether its attempts can hand over pieces of their output while they run. The end of
+        a piece can cut a batch short, so only a loop gets pieces of a stage with batches."""
+        is_concurrent = self.calls is not None and self.calls.concurrency > 0
+        can_cut = self.records_at_a_time == 1 or (self.records_at_a_time > 1 and self.has_loop)
+        return self.streams and is_concurrent and can_cut
+
 
 NO_STAGE = StageTasks()
 
@@ -95,6 +103,7 @@ class Attempt(msgspec.Struct, eq=False):
     counts: Counts = Counts()  # so far; always empty for reduce tasks
     bytes_done: int = 0
     progressed_s: float = 0.0  # when bytes_done last grew
+    piece_bytes: int = 0  # of the input of its committed pieces
 
     @property
     def is_queued(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from map_reduce.messages import CallStatus
@@ -25,9 +26,11 @@ def make_calls(
     now_s: Callable[[], float],
     is_wanted: Callable[[], bool],
     last_calls_s: list[float | None],
+    on_answers: Callable[[int], None],
 ) -> VirtualProcess[None]:
     """Make one call for each record of the attempt, as its allowances permit. Their times are
-    added to ``run.calls``. ``last_calls_s`` has the time of the last call of each idle worker."""
+    added to ``run.calls``. ``last_calls_s`` has the time of the last call of each idle worker.
+    ``on_answers`` is told at each step how many of the first records have their answers."""
     link.connect(lambda: None)
     latest = link.take()
     assert latest is not None
@@ -51,4 +54,5 @@ def make_calls(
         waiting = max(0, min(left, allowance.calls - in_flight))
         counts = in_flight + waiting, in_flight, waiting, in_flight + left, len(run.calls)
         link.note(CallStatus(allowance, *counts))
+        on_answers(len([*takewhile(lambda call: call[1] <= now_s(), run.calls)]))
         yield Sleep(STEP_S)

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import msgspec
 
 from map_reduce.messages import (
-    Allowance,
     AttemptId,
     Failed,
     MapOutput,
@@ -20,6 +19,7 @@ from map_reduce.messages import (
 )
 from map_reduce.testing.virtual_cluster.calls import make_calls
 from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
+from map_reduce.testing.virtual_cluster.pieces import SimulatedPieces
 from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
 from map_reduce.workers.interface import Assignment, OutputData, matches
@@ -90,7 +90,10 @@ class SimulatedPool:
 
     def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
         order, rest = yield from self._share(assignment, run)
-        if assignment.calls is not None:
+        if assignment.calls is None:
+            outcome = self._cluster.work.outcome(order, self._node.number)
+        else:
+            pieces = SimulatedPieces(self._cluster.work, assignment, order, run, self._node.number)
             yield from make_calls(
                 run,
                 assignment.calls,
@@ -98,15 +101,12 @@ class SimulatedPool:
                 self._cluster.world.now_s,
                 lambda: self._running.get(run.attempt) is run,
                 self._last_calls_s,
+                pieces.hand_over,
             )
-            order = _without_waits(order)
-        outcome = self._cluster.work.outcome(order, self._node.number)
+            outcome = pieces.last_outcome()
         output: OutputData = None
         if isinstance(outcome, MapOutput):
             outcome = msgspec.structs.replace(outcome, rest=rest)
-            if assignment.calls is not None:
-                counts = msgspec.structs.replace(outcome.counts, calls_started=len(run.calls))
-                outcome = msgspec.structs.replace(outcome, counts=counts)
             output = b"" if outcome.kept is None else None
         yield Sleep(self._draws.within(*WORK_MS) / 1000)
         if self._running.get(run.attempt) is run:  # otherwise it was stopped
@@ -150,11 +150,3 @@ class SimulatedPool:
             return order, None
         mapping = msgspec.structs.replace(mapping, last=rest.first)
         return msgspec.structs.replace(order, work=mapping), rest
-
-
-def _without_waits(order: StartAttempt) -> StartAttempt:
-    """Return the order for calls whose waits have passed in virtual time."""
-    work, replace = order.work, msgspec.structs.replace
-    assert isinstance(work, MapWork)
-    assert work.calls is not None
-    return replace(order, work=replace(work, calls=replace(work.calls, allowance=Allowance())))

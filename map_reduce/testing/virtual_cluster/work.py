@@ -177,15 +177,15 @@ class UserWork:
             return local._replace(sources=tuple(sources))
         if isinstance(work, MapWork) and (pieces := get_split_pieces(work.split)):
             data = (piece if isinstance(piece, bytes) else self._read(piece) for piece in pieces)
-            return local._replace(split=self._write(b"".join(data)))
+            return local._replace(split=self.write_file(b"".join(data)))
         if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):
-            return local._replace(split=self._write(self._read(block)))
+            return local._replace(split=self.write_file(self._read(block)))
         return local
 
     def _fetch_side_input(self, side: SideInput) -> Path:
         end = StageEnd.decode(self._read(side.end))
         parts = end.samples if side.is_sample else end.parts
-        return self._write(b"".join(map(self._read_part, parts)))
+        return self.write_file(b"".join(map(self._read_part, parts)))
 
     def _read_part(self, part: OutputPart) -> bytes:
         return part.inline if part.ref is None else self._read(part.ref)
@@ -195,7 +195,8 @@ class UserWork:
             raise ClusterError(f"the block {ref.name} was deleted")
         return self.blocks[ref.name]
 
-    def _write(self, data: bytes) -> Path:
+    def write_file(self, data: bytes) -> Path:
+        """Return a new file with these bytes, which is deleted with the run."""
         path = self._new_path()
         path.write_bytes(data)
         return path

@@ -1,0 +1,67 @@
+"""Simulates the outputs of an attempt with calls: its pieces, and its last output."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.messages import Allowance, MapOutput, MapWork, Outcome, PartSpan, StartAttempt
+from map_reduce.messages.local_files import PIECE_FILE
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
+from map_reduce.testing.virtual_cluster.work import SimulatedWork, UserWork
+from map_reduce.workers.interface import Assignment
+
+
+class SimulatedPieces:
+    """Computes the outputs of one attempt, whose waits for calls pass in virtual time.
+
+    Args:
+        order: the attempt's, without the records that it has given back.
+    """
+
+    def __init__(
+        self,
+        work: SimulatedWork,
+        assignment: Assignment,
+        order: StartAttempt,
+        run: SimulatedAttempt,
+        node: int,
+    ) -> None:
+        assert isinstance(order.work, MapWork)
+        assert order.work.calls is not None
+        calls = replace(order.work.calls, allowance=Allowance(), pieces_max=0)
+        self._pieces_left, self._step = order.work.calls.pieces_max, calls.piece_step
+        self._order, self._mapping = order, replace(order.work, calls=calls)
+        self._work = work
+        self._assignment = assignment
+        self._run = run
+        self._node = node
+        self._calls_counted = 0
+
+    def hand_over(self, answered: int) -> None:
+        """Make a piece of the first so many records, as far as they are in none yet."""
+        end = self._run.records.start + answered - answered % self._step
+        if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
+            return
+        assert isinstance(self._work, UserWork)
+        if isinstance(piece := self._compute(replace(self._mapping, last=end), end), MapOutput):
+            description = self._work.write_file(msgspec.msgpack.encode(piece))
+            self._assignment.made_entry(f"{PIECE_FILE}-{self._mapping.first}", description)
+            self._mapping = replace(self._mapping, first=end)
+            self._pieces_left -= 1
+
+    def last_outcome(self) -> Outcome:
+        return self._compute(self._mapping, 0)
+
+    def _compute(self, mapping: MapWork, end: int) -> Outcome:
+        output = self._work.outcome(replace(self._order, work=mapping), self._node)
+        if not isinstance(output, MapOutput):
+            return output
+        assert output.kept is not None
+        counts = replace(output.counts, calls_started=len(self._run.calls) - self._calls_counted)
+        self._calls_counted = len(self._run.calls)
+        if end or mapping.first != self._order.attempt.first:
+            span = PartSpan(self._order.attempt.task, mapping.first, end, 0.0)
+            kept = replace(output.kept, part=replace(output.kept.part, span=span))
+            output = replace(output, kept=kept)
+        return replace(output, counts=counts)
