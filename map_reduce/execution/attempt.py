@@ -301,7 +301,7 @@ class _Attempt:
             first, bytes_in = end, bytes_in + counts.bytes_in
             self._work = replace(self._work, first=first)
             self._counters.clear()
-            tracker.on_restart = return_none  # it would hide the lines that later pieces print
+            tracker.on_piece(first)
             tracker.begin_piece(first - start, bytes_in)
             calls.begin_next_piece()
 

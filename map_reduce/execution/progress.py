@@ -79,6 +79,7 @@ class ProgressTracker:
         origin: the origin of the record that is being mapped, or None.
         locate: returns the place of that record, in a map task.
         on_restart: called before the attempt repeats calls of the user's functions.
+        on_piece: called with the first record of each piece that follows one that was handed over.
         on_entry: takes the name and the file of a finished entry for the cache.
         open_journal: the file from which the node takes the last outcomes of calls, if it ends the
             process.
@@ -99,6 +100,7 @@ class ProgressTracker:
         self.origin: OriginSource = return_none
         self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
+        self.on_piece: Callable[[int], None] = lambda first: None
         self.on_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
         self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival

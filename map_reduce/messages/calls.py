@@ -118,7 +118,6 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         is_repeat: whether earlier attempts can have made calls for some of its records.
         tokens, label: as in :class:`~map_reduce.messages.cache.CacheWork`, if there is a cache.
         pieces_max: how many pieces of its output it can hand over while it runs.
-        piece_step: each has a multiple of so many records.
     """
 
     limits: CallLimits
@@ -127,7 +126,6 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens = ()
     label: str = ""
     pieces_max: Count = 0
-    piece_step: Count = 1
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -7,6 +7,7 @@ that moment. They give the order of the two streams, and show these events::
 
     LOADING … LOADED   the functions of the job are loaded
     RESTARTED          the attempt starts over, and can print the same again
+    PIECE              the attempt begins a piece; the mark has its first record, not a length
 
 When an attempt ends, the process reports the length of the file with the marks, so the node knows
 which lines are the attempt's. ``pool/output_reader.py`` reads the files.
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes
 
 
-ORDER, LOADING, LOADED, RESTARTED = b"o", b"l", b"d", b"a"
+ORDER, LOADING, LOADED, RESTARTED, PIECE = b"o", b"l", b"d", b"a", b"p"
 
 EVERYTHING = 1 << 62
 """A length that stands for all of a file."""
@@ -87,6 +88,12 @@ class OutputMarker:
         with contextlib.suppress(AttributeError, OSError, ValueError):  # closed by user code
             sys.stdout.flush()
         self.write_mark(kind)
+
+    def mark_piece(self, first: int) -> None:
+        """Give the next lines to the task from this record on, which a later attempt can repeat."""
+        self.mark(ORDER)
+        with contextlib.suppress(OSError):  # closed by user code
+            os.write(self._stderr, _MARK_PREFIX + PIECE + first.to_bytes(_LENGTH_BYTES, "big"))
 
     def write_mark(self, kind: bytes = ORDER) -> None:
         """Write a mark without flushing; one for the order only if standard output has grown."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from scheduling_fakes import job, member, scheduler_of
 
 from map_reduce.jobs.scheduling import call_tasks
-from map_reduce.jobs.scheduling.call_shares import CallShares, divide_fairly
+from map_reduce.jobs.scheduling.call_shares import CallShares, divide_by_claims, divide_fairly
 from map_reduce.jobs.scheduling.effects import Start
 from map_reduce.jobs.scheduling.events import AttemptRefused, NodesKnown, NodeSlots, Tick
 from map_reduce.jobs.scheduling.joined_splits import join_splits
@@ -164,6 +164,18 @@ def test_the_calls_are_most_of_a_jobs_work():
 def test_what_nobody_wants_is_divided_too():
     assert divide_fairly(12, [1, math.inf, 100]) == [1, 5.5, 5.5]
     assert divide_fairly(12, [1, 3]) == [5, 7]
+
+
+@pytest.mark.parametrize(
+    ("claims", "expected"),
+    [
+        ({0: 0.1, 1: 0.1, 2: 0.1}, [4, 4, 4]),
+        ({1: 1.0, 0: 1.0, 2: 1.0}, [1, 10, 1]),
+        ({0: 0.5, 1: 1.0, 2: 1.0}, [6, 5, 1]),
+    ],
+)
+def test_claims_for_more_than_a_fair_part_are_met_in_their_order(claims, expected):
+    assert divide_by_claims(12, [100] * 3, claims, 1) == expected
 
 
 def test_only_a_worker_confirms_an_allowance_once_it_has_the_attempt():

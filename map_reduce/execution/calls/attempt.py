@@ -116,9 +116,7 @@ class AttemptCalls:
         self._streak_since_s = 0.0
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
         self._records = range(order.work.first, end or 0)
-        self._cutter = PieceCutter(
-            self._records, self._calls.pieces_max, self._calls.piece_step, self._buffer
-        )
+        self._cutter = PieceCutter(self._records, self._calls.pieces_max, self._buffer)
         self._started = self._retried = 0  # the calls that earlier pieces have counted
         self.can_end_piece: Callable[[], bool] = lambda: False
         self.piece_end = 0

@@ -29,14 +29,12 @@ class PieceCutter:
 
     Args:
         records: the attempt's.
-        step: each piece has a multiple of so many.
     """
 
-    def __init__(self, records: range, pieces_max: int, step: int, buffer: ReorderBuffer) -> None:
+    def __init__(self, records: range, pieces_max: int, buffer: ReorderBuffer) -> None:
         self._records = records
         self._pieces_left = pieces_max
         self._even_pieces = math.ceil(pieces_max / 2)
-        self._step = step
         self._buffer = buffer
         self._end_min = records.start
         self._due_s = math.inf
@@ -52,8 +50,7 @@ class PieceCutter:
 
         It also ends before a record that fails the attempt. So no result before that one is lost.
         """
-        is_inside = number < self._records.stop and self._pieces_left > 0
-        if not is_inside or (number - self._records.start) % self._step:
+        if number >= self._records.stop or not self._pieces_left:
             return False
         is_long_enough = number >= self._end_min
         call = self._buffer.peek(number, self._due_s if is_long_enough else 0.0)

@@ -29,7 +29,7 @@ class EntryUploads:
         """Store a file in another thread."""
         self.start(as_steps(partial(self._store, name, path)))
 
-    def start(self, steps: Steps[None]) -> None:
+    def start(self, steps: Steps[object]) -> None:
         """Run steps that store something, in another thread."""
         with self._lock:
             self._pending += 1
@@ -58,7 +58,7 @@ class EntryUploads:
                 return
         then()
 
-    def _run(self, steps: Steps[None]) -> Steps[None]:
+    def _run(self, steps: Steps[object]) -> Steps[None]:
         try:
             yield from steps
         finally:

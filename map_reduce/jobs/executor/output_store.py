@@ -81,7 +81,9 @@ class OutputStore:
             if part.ref is not None and isinstance(output, Path):
                 part = yield from self._put_file(order, part, output)
             elif isinstance(order.work, ReduceWork):
-                part = yield from _put_inline(_result_name(order, part), part, INLINE_RESULT_BYTES_MAX)
+                part = yield from _put_inline(
+                    _result_name(order, part), part, INLINE_RESULT_BYTES_MAX
+                )
             return msgspec.structs.replace(outcome, part=part)
         if isinstance(outcome, MapOutput) and outcome.kept is not None:
             kept = yield from self._put_kept(order, outcome.kept, output)

@@ -142,10 +142,8 @@ class CallStage:
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
         calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
-        stage = self._ledger.stage
-        if stage.can_have_pieces and self._can_change and isinstance(task, MapTask):
-            pieces = count_pieces(self._ledger, task)
-            calls = replace(calls, pieces_max=pieces, piece_step=stage.records_at_a_time)
+        if self._ledger.stage.can_have_pieces and self._can_change and isinstance(task, MapTask):
+            calls = replace(calls, pieces_max=count_pieces(self._ledger, task))
         return replace(work, cache=None, calls=calls)
 
     def note(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:

@@ -132,12 +132,13 @@ class Ledger:
         must_shuffle = self.reduces_per_slot or self.reduce_planned or self.stage.number
         return self.maps_total == 1 and not must_shuffle and self._cache is None
 
-    def room_for_parts(self, task: MapTask) -> int:
+    def room_for_parts(self, task: MapTask, *, with_samples: bool = True) -> int:
         """How many more tasks a map task's input records can be divided into. The sizes of all
         their partitions must fit in memory, and their wins in one shard of the ring's ledger."""
         counters = sum(10 + len(name) for name in self.tally.counters)
         win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters + self.tally.step_bytes_max
-        win_bytes += KEPT_BYTES if self.stage.is_map_only else 0
+        if self.stage.is_map_only:
+            win_bytes += KEPT_BYTES if with_samples else KEPT_BYTES // 2
         of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
         of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
         if self.stage.is_open:  # it has no shards

@@ -7,7 +7,14 @@ from collections.abc import Iterator
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.states import TaskStep
-from map_reduce.jobs.scheduling.tasks import REST_S_MAX, Attempt, MapTask, NodeState, ReduceTask, Task
+from map_reduce.jobs.scheduling.tasks import (
+    REST_S_MAX,
+    Attempt,
+    MapTask,
+    NodeState,
+    ReduceTask,
+    Task,
+)
 from map_reduce.messages import AttemptId, Counts, Running
 from map_reduce.messages.identifiers import Member
 

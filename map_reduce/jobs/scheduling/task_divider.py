@@ -80,8 +80,12 @@ class TaskDivider:
         piece is not the next one, or if there is no room for it."""
         if not isinstance(task, MapTask) or len(task.attempts) > 1:
             return None
-        fits = self._ledger.fits(task, piece) and is_next_output(task, piece)
-        return task.following if fits and self.cut_off(task, get_piece_span(piece).end) else None
+        ledger, end = self._ledger, get_piece_span(piece).end
+        is_next = ledger.fits(task, piece) and is_next_output(task, piece) and end < (task.end or 0)
+        # Pieces have no samples. That leaves room for counters that were unknown at the start.
+        if not (is_next and ledger.room_for_parts(task, with_samples=False)):
+            return None
+        return ledger.part(task, end, task.bytes_before(end))
 
     def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue) -> None:
         """Cut off the records that the task's attempt has given back."""

@@ -75,11 +75,9 @@ class StageTasks(NamedTuple):
 
     @property
     def can_have_pieces(self) -> bool:
-        """Whether its attempts can hand over pieces of their output while they run. The end of
-        a piece can cut a batch short, so only a loop gets pieces of a stage with batches."""
+        """Whether its attempts can hand over pieces of their output while they run."""
         is_concurrent = self.calls is not None and self.calls.concurrency > 0
-        can_cut = self.records_at_a_time == 1 or (self.records_at_a_time > 1 and self.has_loop)
-        return self.streams and is_concurrent and can_cut
+        return self.streams and is_concurrent and self.records_at_a_time == 1
 
 
 NO_STAGE = StageTasks()

@@ -30,7 +30,7 @@ class SimulatedPieces:
         assert isinstance(order.work, MapWork)
         assert order.work.calls is not None
         calls = replace(order.work.calls, allowance=Allowance(), pieces_max=0)
-        self._pieces_left, self._step = order.work.calls.pieces_max, calls.piece_step
+        self._pieces_left = order.work.calls.pieces_max
         self._order, self._mapping = order, replace(order.work, calls=calls)
         self._work = work
         self._assignment = assignment
@@ -40,7 +40,7 @@ class SimulatedPieces:
 
     def hand_over(self, answered: int) -> None:
         """Make a piece of the first so many records, as far as they are in none yet."""
-        end = self._run.records.start + answered - answered % self._step
+        end = self._run.records.start + answered
         if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
             return
         assert isinstance(self._work, UserWork)

@@ -210,6 +210,7 @@ class WorkerProcess:
         cpu_s, began_s = time.process_time(), time.monotonic()
         tracker, watch = self._tracker, self._watch
         tracker.on_restart = partial(self._output.mark, RESTARTED)
+        tracker.on_piece = self._output.mark_piece
         tracker.on_entry = partial(self._hand_over_entry, run)
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None

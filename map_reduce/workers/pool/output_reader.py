@@ -9,13 +9,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.messages.work import StartAttempt, WholeWork, WrittenLine
+from map_reduce.messages.work import AttemptId, StartAttempt, WholeWork, WrittenLine
 from map_reduce.workers.capture import (
     EVERYTHING,
     LOADING,
     MARK_BYTES,
     MARK_PATTERN,
     ORDER,
+    PIECE,
     stdout_path,
 )
 
@@ -65,6 +66,7 @@ class OutputReader:
         self._stdout: _Stream | None = None
         self._loading = False
         self._place = 0
+        self._piece: dict[AttemptId, int] = {}  # the first record of the latest piece
 
     def create_stdout(self, folder: Path) -> None:
         """Create the file for standard output. Raises OSError."""
@@ -109,10 +111,13 @@ class OutputReader:
             data, start = pending + chunk, 0
             for mark in MARK_PATTERN.finditer(data):
                 yield from self._split(self._stderr, data[start : mark.start()], order)
-                yield from self._read_stdout(int.from_bytes(mark[2], "big"), order)
+                number = int.from_bytes(mark[2], "big")
+                yield from self._read_stdout(0 if mark[1] == PIECE else number, order)
                 if mark[1] != ORDER:
                     yield from self._flush_incomplete(order)
                     self._loading = mark[1] == LOADING
+                if mark[1] == PIECE:
+                    self._piece = {order.attempt: number}
                 start = mark.end()
             end = max(start, len(data) - MARK_BYTES + 1)
             yield from self._split(self._stderr, data[start:end], order)
@@ -154,7 +159,7 @@ class OutputReader:
         return WrittenLine(
             phase="load" if self._loading else phase,
             task=0 if self._loading else attempt.task,
-            first=0 if self._loading else attempt.first,
+            first=0 if self._loading else self._piece.get(attempt, attempt.first),
             number=attempt.number,
             place=place,
             at_s=time.time(),
