@@ -28,7 +28,6 @@ import msgspec
 
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, as_steps
-from map_reduce.jobs.executor.attempt_files import AttemptFiles, PieceFiles
 from map_reduce.jobs.executor.checks import FunctionChecker
 from map_reduce.jobs.executor.fetch import InputFetcher, IsWanted, fetch_failure
 from map_reduce.jobs.executor.output_store import OutputStore, is_inline
@@ -74,6 +73,7 @@ from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
+    from map_reduce.jobs.executor.attempt_files import AttemptFiles, PieceFiles
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.entry_uploads import EntryUploads
     from map_reduce.jobs.executor.restored import RestoredJobs
@@ -344,10 +344,10 @@ class Executor:
             self._fetcher.forget(order.attempt)
 
     def _submit(self, order: StartAttempt, local: LocalInput) -> None:
-        files = AttemptFiles()
+        files: AttemptFiles | None = None
 
         def ended(outcome: Outcome, output: OutputData) -> None:
-            bad_records = files.bad_records
+            bad_records = None if files is None else files.bad_records
             is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
             if bad_records is not None:
                 steps = self._finish(order, outcome, output, bad_records)
@@ -362,10 +362,16 @@ class Executor:
             gave_back = partial(self._reporter.report_rest, order)
             wrote = partial(self._printed.add, order.attempt.job_id)
             local = local._replace(digests=self._outputs.digests)
-            assignment = Assignment(order, local, ended, gave_back, wrote, files.add)
+            assignment = Assignment(order, local, ended, gave_back, wrote)
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)
-            if (put := self._entry_storer(order)) is not None:
+            put = self._entry_storer(order)
+            if put is not None or order.skipping is not None:
+                from map_reduce.jobs.executor import attempt_files
+
+                files = attempt_files.AttemptFiles()
+                assignment.made_entry = files.add
+            if put is not None and files is not None:
                 from map_reduce.jobs.executor import entry_uploads
 
                 uploads = entry_uploads.EntryUploads(self._driver, put)

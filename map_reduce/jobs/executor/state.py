@@ -38,7 +38,6 @@ import msgspec
 
 from map_reduce.jobs.executor.admission import Admission
 from map_reduce.jobs.executor.kept_outcomes import KeptOutcomes
-from map_reduce.jobs.executor.kept_pieces import KeptPieces
 from map_reduce.messages import (
     AdoptJob,
     AllowCalls,
@@ -68,6 +67,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
 
 if TYPE_CHECKING:
+    from map_reduce.jobs.executor import kept_pieces
     from map_reduce.workers import call_link
 
 HEARTBEATS_AT_ONCE_MAX = 50
@@ -126,7 +126,7 @@ class ExecutorState:
         self.unreported: dict[AttemptId, Outcome] = {}
         self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
         self.call_links: dict[AttemptId, call_link.CallLink] = {}
-        self.pieces: dict[AttemptId, KeptPieces] = {}
+        self.pieces: dict[AttemptId, kept_pieces.KeptPieces] = {}
         self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
         self._jobs: dict[str, _ServedJob] = {}
         self._refused: dict[str, _RefusedJob] = {}  # jobs that were refused for lack of room
@@ -293,8 +293,11 @@ class ExecutorState:
 
     def note_piece(self, order: StartAttempt, piece: MapOutput) -> bool:
         """Keep a stored piece. Returns False if its attempt is no longer wanted."""
+        from map_reduce.jobs.executor import kept_pieces
+
         if is_wanted := self.is_wanted(order):
-            self.pieces.setdefault(order.attempt, KeptPieces(order.attempt.first)).add(piece)
+            new = kept_pieces.KeptPieces(order.attempt.first)
+            self.pieces.setdefault(order.attempt, new).add(piece)
         return is_wanted
 
     def piece_report(self, attempt: AttemptId, me: Member) -> tuple[Address, PiecesMade] | None:
