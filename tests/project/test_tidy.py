@@ -44,6 +44,7 @@ LAYERS = [
     {"blocks", "records", "workers"},
     {"cache"},
     {"jobs"},
+    {"loops"},
     {"server"},
     {"session"},
     {"engines"},
@@ -56,11 +57,12 @@ LAYERS = [
 
 PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
 
-PURE = ("messages", "ring", "blocks", "records", "jobs")
+PURE = ("messages", "ring", "blocks", "records", "jobs", "loops")
 DRIVERS = (
     *("blocks/repair.py", "blocks/service.py", "blocks/store"),
     *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
+    *("loops/board.py", "loops/lender.py"),
     *("messages/base.py", "messages/local_files.py"),
     *("records/repair.py", "records/disk_store.py", "records/service.py"),
     *("records/parallel.py", "records/replica.py", "records/store.py"),

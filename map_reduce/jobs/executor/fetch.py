@@ -30,6 +30,7 @@ from map_reduce.messages import (
     CountWork,
     Failed,
     Failure,
+    LaneWork,
     MapWork,
     ReduceWork,
     SampleWork,
@@ -297,7 +298,7 @@ class NodeInputFetcher:
                 return LocalInput(functions)
             sources = self._shuffle.fetch(order, work, lambda: self._make_folder(order))
             return LocalInput(functions, None, sources)
-        if isinstance(work, CheckWork | CountWork):
+        if isinstance(work, CheckWork | CountWork | LaneWork):
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
