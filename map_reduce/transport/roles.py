@@ -22,6 +22,7 @@ from map_reduce.messages import (
     CheckFunctions,
     ClientRequest,
     GetJob,
+    GetLoopData,
     GetLoopNews,
     GetTasks,
     OrderLoop,
@@ -36,7 +37,10 @@ from map_reduce.messages.identifiers import DIGEST_BYTES
 WARN_DAYS = 14
 """Nodes warn this many days before a certificate expires."""
 
-_ABOUT_A_JOB = SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, OrderLoop, GetLoopNews
+_ABOUT_A_JOB = (
+    *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob),
+    *(OrderLoop, GetLoopNews, GetLoopData),
+)
 
 
 class Role(enum.Enum):

@@ -30,7 +30,8 @@ CLIENTS_ASK = {
     *("GetCluster", "GetNeighbours", "FindSuccessor", "GetNode", "Ping"),
     *("GetPlace", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
-    *("SubmitJob", "GetJob", "GetTasks", "FeedJob", "CancelJob", "ReleaseJob"),
+    *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
+    *("OrderLoop", "GetLoopNews", "GetLoopData"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
 }

@@ -81,7 +81,7 @@ def node(code: Path, *options: str) -> Iterator[str]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: Path) -> None:
-    for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, "5")):
+    for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, PROTOCOL_NUMBER)):
         with node(there) as address:
             for command in (("node", "--join", address), ("status", "--address", address)):
                 printed, status = output(here, "-m", "map_reduce", *command)
