@@ -29,7 +29,7 @@ from map_reduce.errors import (
     JobTimeoutError,
     Refused,
 )
-from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, FeedJob, JobStatus, StreamPosition
+from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus, StreamPosition
 from map_reduce.session.cluster import Session
 
 log = logging.getLogger(__name__)
@@ -127,14 +127,6 @@ class JobMonitor:
         if self._final_status is None:
             self._session.check_usable()
             self._poller.send(CancelJob(self._job_id))
-
-    def feed(self, message: FeedJob) -> bool:
-        """Add splits to an open job. Returns whether its master is known to have them."""
-        try:
-            return self._poller.send(message)
-        except ClusterError as error:  # the next wait shows whether this lasts
-            log.info("job %s: its input was not delivered: %s", self._job_id, error)
-            return False
 
     def release(self) -> None:
         """Ask the cluster to delete the job. If that fails, the job expires later by itself."""

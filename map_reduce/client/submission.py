@@ -129,7 +129,7 @@ class PipelineStages(NamedTuple):
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
-        is_hidden, source_names, streams, is_open, has_loop: as in :class:`StagePlan`.
+        is_hidden, source_names, streams, has_loop: as in :class:`StagePlan`.
     """
 
     stages: tuple[Stage, ...]
@@ -139,7 +139,6 @@ class PipelineStages(NamedTuple):
     is_hidden: bool = False
     source_names: tuple[str, ...] = ()
     streams: bool = False
-    is_open: bool = False
     has_loop: bool = False
 
 
@@ -220,7 +219,6 @@ def submit(
                 splits_max_for(slots),
                 source_names=stages.source_names,
                 streams=stages.streams,
-                is_open=stages.is_open,
                 has_loop=stages.has_loop,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):

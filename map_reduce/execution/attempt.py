@@ -287,7 +287,7 @@ class _Attempt:
             output, path = self._map_once()
             assert output.kept is not None
             end = 0 if output.rest is not None else calls.piece_end
-            part = replace(output.kept.part, span=PartSpan(self._split_number, first, end, 0.0))
+            part = replace(output.kept.part, span=PartSpan(self._split_number, first, end))
             output = replace(output, kept=replace(output.kept, part=part))
             if not end:
                 return output, path

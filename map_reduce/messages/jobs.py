@@ -17,14 +17,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, Split
 from map_reduce.messages.stages import StagePlan, StageProgress
 from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import (
-    Failure,
-    Functions,
-    OutputPart,
-    SplitNeeds,
-    TaskRules,
-    WrittenLine,
-)
+from map_reduce.messages.work import Failure, Functions, OutputPart, TaskRules, WrittenLine
 
 SPEC_BYTES_MAX = 64 << 20
 """Limit for an encoded specification. Nodes hold a job's splits in memory, which takes about ten
@@ -156,23 +149,6 @@ class GetJob(ClientRequest, frozen=True):
     hold_s: Seconds = 0.0
     begun: bool = False
     position: StreamPosition | None = None
-
-
-class FeedJob(ClientRequest, frozen=True):
-    """Add splits to an open job. Only its master of this ``epoch`` takes them. -> Done, NoJob, Busy
-
-    ``first``: the number of the first of them, so that a repeated message adds nothing.
-    ``is_last``: no more splits will come. ``received``: how many parts the client has from this
-    master. ``needs``: one for each split, if any of them has its own functions.
-    """
-
-    job_id: str
-    epoch: Count
-    first: Count
-    splits: tuple[Split, ...]
-    is_last: bool = False
-    received: Count = 0
-    needs: tuple[SplitNeeds | None, ...] = ()
 
 
 class CancelJob(ClientRequest, frozen=True):

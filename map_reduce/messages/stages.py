@@ -79,7 +79,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         source_names: those of the first sources, for people.
         streams: whether a client can read the parts of the last stage while it runs, provided that
             it shuffles nothing.
-        is_open: whether the client adds the splits of the only stage while it runs (``FeedJob``).
+        reserved: never read. It keeps the next field at its position in stored specifications.
         has_loop: whether it is certain that a client reads these parts.
     """
 
@@ -90,7 +90,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     splits_max: Count = 0
     source_names: tuple[str, ...] = ()
     streams: bool = False
-    is_open: bool = False
+    reserved: bool = False
     has_loop: bool = False
 
     def label(self, number: int) -> int:
@@ -109,7 +109,7 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     is the share of its work that is done. ``items`` is the size of its output, once it is done, and
     ``is_broadcast`` says whether that is sent to every worker for a join. ``is_reused``: the stage
     has not run, because its output was in the cache. ``has_calls``: see ``Stage.calls``.
-    ``is_open``: it gets its input while it runs, so nobody knows how much of its work is done.
+    ``is_open``: it is a loop of unknown length, so nobody knows how much of its work is done.
     """
 
     name: str

@@ -63,12 +63,11 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
 class PartSpan(msgspec.Struct, frozen=True, array_like=True):
     """The input of a part: the records first … end - 1 of a split, or all from the first on if
-    ``end`` is 0. ``wall_s``: how long they have taken."""
+    ``end`` is 0."""
 
     split: int
     first: int
     end: int
-    wall_s: float
 
     @property
     def place(self) -> tuple[int, int]:
@@ -131,18 +130,12 @@ class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
 
 class SideInput(msgspec.Struct, frozen=True, array_like=True):
     """Data that every task of a stage needs: all output of an earlier stage, or its samples. The
-    block ``end`` lists them (``StageEnd``). With stage 0, that block itself is the data."""
+    block ``end`` lists them (``StageEnd``). In a loop, the stage is 0 and ``end`` names the data
+    itself."""
 
     stage: Count
     end: BlockRef
     is_sample: bool = False
-
-
-class SplitNeeds(msgspec.Struct, frozen=True, array_like=True):
-    """What the tasks of one split of an open job get in place of those of their job and stage."""
-
-    functions: Functions
-    side_inputs: tuple[SideInput, ...] = ()
 
 
 class WrittenLine(msgspec.Struct, frozen=True, array_like=True):

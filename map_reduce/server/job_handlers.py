@@ -21,7 +21,6 @@ from map_reduce.messages import (
     CancelJob,
     CheckFunctions,
     DeleteStageData,
-    FeedJob,
     GetCheck,
     GetJob,
     GetRestoredWork,
@@ -73,7 +72,6 @@ class JobHandlers(NamedTuple):
             SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
             GetJob: lambda m: masters.of(m.job_id).status(m),
             GetTasks: lambda m: masters.of(m.job_id).tasks(m),
-            FeedJob: masters.feed,
             # Without a certificate, only this node's user can connect.
             CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,

@@ -264,8 +264,7 @@ class SchedulerCheck:
         listed: ListedParts | None = None,
     ) -> None:
         self._scheduler = scheduler
-        begins_anew = scheduler.ledger.stage.is_open
-        self.listed = ListedParts() if listed is None or begins_anew else listed
+        self.listed = ListedParts() if listed is None else listed
         self._started: dict[tuple[str, int, int], int] = {}  # number of attempts at each task
         self._reduced: set[tuple[int, int]] = set()  # map tasks whose outputs a reduce task had
         self._finals: dict[int, tuple[AttemptId | None, OutputPart | None]] = {}
@@ -303,7 +302,7 @@ class SchedulerCheck:
                     assert ending == self.ledger.ending, "the end is told before it is written"
                     finished = ending.failure is None
                     assert finished == (self._scheduler.phase is JobPhase.DONE)
-                    if finished and not self._scheduler.ledger.stage.is_open:
+                    if finished:
                         self._check_result(ending.parts)
         assert self._over == self._scheduler.phase.ended, "the end was not told"
         if self._scheduler.stream is not None:

@@ -91,7 +91,7 @@ def test_the_items_after_a_shuffle_come_at_the_end(server, ordered):
 
 
 def part(split, first=0, end=0):
-    return OutputPart(1, b"", None, span=PartSpan(split, first, end, 0.0))
+    return OutputPart(1, b"", None, span=PartSpan(split, first, end))
 
 
 @pytest.mark.parametrize("ordered", [True, False])

@@ -38,7 +38,7 @@ def begin(slots=1, concurrency=20, has_loop=True, **limits):
 
 def piece(first, end=0):
     records = (end or RECORDS) - first
-    part = OutputPart(records, b"%d" % first, None, span=PartSpan(0, first, end, 0.0))
+    part = OutputPart(records, b"%d" % first, None, span=PartSpan(0, first, end))
     return MapOutput("", (0,), Counts(records), kept=KeptOutput(part))
 
 

@@ -31,7 +31,6 @@ from map_reduce.messages import (
     AttemptsRunning,
     Checked,
     Counts,
-    FeedJob,
     GivenBack,
     MapOutput,
     ReduceWork,
@@ -277,38 +276,22 @@ class AnyStory(RuleBasedStateMachine):
 
 
 class AnyStoryOfAStream(AnyStory):
-    """The only stage streams. If it is open, the client's splits are events like the others."""
+    """The only stage streams."""
 
-    @initialize(splits=st.integers(1, 7), is_open=st.booleans(), slots=st.integers(1, 3))
-    def begin(self, splits, is_open, slots):
+    @initialize(splits=st.integers(1, 7), slots=st.integers(1, 3))
+    def begin(self, splits, slots):
         self.splits = tuple(map(items, range(splits)))
-        spec = job() if is_open else job(*self.splits)
-        stage = StageTasks(1, is_map_only=True, streams=True, is_open=is_open)
-        self.cluster = FakeCluster(scheduler_of(spec, stage=stage))
+        stage = StageTasks(1, is_map_only=True, streams=True)
+        self.cluster = FakeCluster(scheduler_of(job(*self.splits), stage=stage))
         self.lives = 1
         self.events = []
         self.cluster.join(member(0), member(1), slots=slots)
-        self.cluster.feed(self.feed_of(0, 2))
-
-    def feed_of(self, first, count):
-        is_last = first + count >= len(self.splits)
-        epoch = self.cluster.scheduler.epoch
-        return FeedJob("job", epoch, first, self.splits[first : first + count], is_last)
-
-    @rule(first=st.integers(0, 7), count=st.integers(0, 3))
-    def the_client_sends_splits(self, first, count):
-        self.send(self.feed_of(first, count))
 
     @precondition(lambda self: self.cluster.running())
     @rule(number=pick, record=st.integers(0, RECORDS - 1))
     def a_record_is_bad(self, number, record):
         failed = msgspec.structs.replace(failed_at("map", record), retry=False, record=record)
         self.send(self.cluster.end(*self.one(self.cluster.running(), number), failed))
-
-    def teardown(self):
-        if hasattr(self, "cluster"):
-            self.cluster.feed(self.feed_of(0, len(self.splits)))
-        super().teardown()
 
     def check_result(self):
         listed = sorted(self.cluster.watch.listed.parts.items())

@@ -5,24 +5,16 @@ from msgspec.structs import replace
 from scheduling_fakes import RECORDS, FakeCluster, failed_at, items, job, member, scheduler_of
 
 from map_reduce.jobs.scheduling.call_tasks import count_streamed_records
-from map_reduce.jobs.scheduling.streaming import OPEN_IDLE_S_MAX
 from map_reduce.jobs.scheduling.tasks import StageTasks
-from map_reduce.messages import CallLimits, FeedJob
+from map_reduce.messages import CallLimits
 
 
-def streaming_cluster(splits, *, is_open=False, **limits):
-    stage = StageTasks(1, is_map_only=True, streams=True, is_open=is_open)
-    spec = job() if is_open else job(*map(items, range(splits)))
-    cluster = FakeCluster(scheduler_of(spec, stage=stage, **limits))
+def streaming_cluster(splits):
+    stage = StageTasks(1, is_map_only=True, streams=True)
+    cluster = FakeCluster(scheduler_of(job(*map(items, range(splits))), stage=stage))
     cluster.join(member(1), member(2))
-    if is_open:
-        feed(cluster, 0, splits)
     cluster.take_all()
     return cluster
-
-
-def feed(cluster, first, end, *, is_last=False):
-    cluster.feed(FeedJob("job", 1, first, tuple(map(items, range(first, end))), is_last))
 
 
 def listed(cluster):
@@ -45,13 +37,11 @@ def test_a_part_is_listed_when_it_is_written_and_by_every_later_master():
     assert listed(cluster) == [(1, 0, 0)]
 
 
-@pytest.mark.parametrize("is_open", [False, True])
-def test_a_failure_waits_for_the_records_before_it(is_open):
-    cluster = streaming_cluster(3, is_open=is_open)
+def test_a_failure_waits_for_the_records_before_it():
+    cluster = streaming_cluster(3)
     cluster.end_one("map", 1, bad_record(4))
     assert cluster.ending is None
     assert [stop.attempt.task for stop in cluster.stops] == [2]
-    feed(cluster, 3, 4)
     cluster.settle()
     assert spans(cluster.ending.parts) == [(0, 0, 0), (1, 0, 4)]
     assert cluster.ending.failure == bad_record(4).failure
@@ -86,16 +76,6 @@ def test_a_failure_without_a_record_is_narrowed_down(bad):
     assert mapped < 5 * RECORDS
 
 
-def test_the_failure_of_an_open_job_has_only_the_parts_that_its_client_can_lack():
-    cluster = streaming_cluster(2, is_open=True)
-    cluster.end_one("map", 0)
-    cluster.feed(FeedJob("job", 1, 2, (items(2),), received=1))
-    cluster.take_all()
-    cluster.end_one("map", 2, bad_record(0))
-    cluster.settle()
-    assert spans(cluster.watch.ledger.ending.parts) == [(1, 0, 0)]
-
-
 def test_records_that_are_given_back_begin_in_the_order_of_the_input():
     cluster = streaming_cluster(4)
     for node, attempt in sorted(cluster.running(), key=lambda running: running[1].task):
@@ -107,35 +87,3 @@ def test_records_that_are_given_back_begin_in_the_order_of_the_input():
 
 def test_a_task_with_calls_takes_a_few_seconds_if_a_loop_waits():
     assert count_streamed_records(CallLimits(concurrency=4), 2, 1 / 8) == 8 * 4
-
-
-def test_repeated_early_and_late_splits_are_mapped_once():
-    cluster = streaming_cluster(2, is_open=True)
-    feed(cluster, 0, 2)
-    feed(cluster, 3, 4, is_last=True)  # it has overtaken the next one
-    feed(cluster, 1, 3)
-    feed(cluster, 3, 4, is_last=True)
-    feed(cluster, 4, 5)
-    cluster.settle()
-    assert [start.work.split for start in cluster.all_starts] == [*map(items, range(4))]
-    assert cluster.ending.failure is None
-    assert len(cluster.all_batches) == 1, "only the end is written"
-
-
-def test_a_new_master_of_an_open_job_takes_no_result_for_a_split_of_the_old_one():
-    cluster = streaming_cluster(1, is_open=True)
-    ((node, old),) = cluster.running()
-    cluster.take_over()
-    cluster.feed(FeedJob("job", 2, 0, (items(5),)))
-    cluster.feed(cluster.end(node, old))
-    assert listed(cluster) == []
-
-
-def test_an_open_job_ends_when_it_has_had_no_work_for_long():
-    cluster = streaming_cluster(1, is_open=True, node_silence_s_max=4 * OPEN_IDLE_S_MAX)
-    cluster.tick(OPEN_IDLE_S_MAX)
-    cluster.end_one("map", 0)
-    cluster.tick(OPEN_IDLE_S_MAX - 1)
-    assert cluster.ending is None
-    cluster.tick(2)
-    assert cluster.ending.progress.phase == "done"

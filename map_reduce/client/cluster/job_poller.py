@@ -22,7 +22,6 @@ from map_reduce.messages import (
     Busy,
     CancelJob,
     Done,
-    FeedJob,
     GetJob,
     JobStatus,
     NoJob,
@@ -158,7 +157,7 @@ class JobPoller:
                 return
         self.send(message)
 
-    def send(self, message: FeedJob | CancelJob | ReleaseJob) -> bool:
+    def send(self, message: CancelJob | ReleaseJob) -> bool:
         """Send the message to a node that knows the job; False if no node does.
 
         Raises:

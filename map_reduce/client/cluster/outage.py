@@ -55,11 +55,6 @@ class Outage:
     def length_s(self) -> float:
         return time.monotonic() - self._began_s
 
-    @property
-    def is_due_to_slow_nodes(self) -> bool:
-        """Whether the latest failure has shown that nodes are slow."""
-        return self._slow_s == self._failed_s
-
     def allows_retry(self, *, is_silent: bool, is_busy: bool = False) -> bool:
         """Whether to ask again after a failure.
 
@@ -90,7 +85,7 @@ class Outage:
     def describe_loss(self, job_id: str, cause: Exception) -> JobLostError:
         """Return the error for a job that is given up after this outage."""
         text = f"job {job_id} could not be reached for {self.length_s:.0f} s ({cause})"
-        if not self.is_due_to_slow_nodes:
+        if self._slow_s != self._failed_s:  # the latest failure was not due to slow nodes
             return JobLostError(text)
         return JobLostError(
             f"{text}. Its nodes accept connections, so they are overloaded or frozen, and can "

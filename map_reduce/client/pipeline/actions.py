@@ -383,17 +383,17 @@ class Actions(Generic[T_co]):
             handle.release()
 
     def _start_to_stream(
-        self, action: str, name: str = "", *, is_open: bool = False, has_loop: bool = False
+        self, action: str, name: str = "", *, has_loop: bool = False
     ) -> PipelineHandle[T_co]:
         with one_run():
             planned = self._plan(action, plan.StoreItems())
-            planned = planned._replace(streams=True, is_open=is_open, has_loop=has_loop)
+            planned = planned._replace(streams=True, has_loop=has_loop)
             return self._start(planned, name)
 
-    def _start_for_loop(self, name: str = "", *, is_open: bool = False) -> PipelineHandle[T_co]:
+    def _start_for_loop(self, name: str = "") -> PipelineHandle[T_co]:
         """Start a run that only a loop reads. It ends with the script, even if the loop's iterator
         is never closed."""
-        handle = self._start_to_stream("iteration", name, is_open=is_open, has_loop=True)
+        handle = self._start_to_stream("iteration", name, has_loop=True)
         self._runner.end_with_script(handle)
         return handle
 

@@ -54,7 +54,6 @@ class Planned(NamedTuple):
     plan: PipelinePlan
     sources: tuple[steps.SourceFacts, ...]
     streams: bool = False
-    is_open: bool = False
     has_loop: bool = False
 
 

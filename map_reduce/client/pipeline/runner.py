@@ -108,7 +108,6 @@ class PipelineRunner:
                 source_names,
                 staging,
                 streams=planned.streams,
-                is_open=planned.is_open,
                 has_loop=planned.has_loop,
             )
 
@@ -153,7 +152,6 @@ class PipelineRunner:
         staging: Staging | None = None,
         *,
         streams: bool = False,
-        is_open: bool = False,
         has_loop: bool = False,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
@@ -172,7 +170,6 @@ class PipelineRunner:
             plan,
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
             streams=streams,
-            is_open=is_open,
             has_loop=has_loop,
         )
         if streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:

@@ -325,7 +325,7 @@ class Executor:
             return None
         if order.functions.ref is None:
             return LocalInput()
-        functions = self._fetcher.find_functions_file(order.attempt.job_id, order.functions.ref)
+        functions = self._fetcher.find_functions_file(order.attempt.job_id)
         return None if functions is None else LocalInput(functions)
 
     def _fetch_and_submit(self, order: StartAttempt) -> Steps[None]:

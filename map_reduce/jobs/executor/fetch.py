@@ -68,7 +68,7 @@ IsWanted = Callable[[StartAttempt], bool]
 class InputFetcher(Protocol):
     """Fetches what attempts need. A node uses :class:`NodeInputFetcher`."""
 
-    def find_functions_file(self, job_id: str, ref: BlockRef) -> Path | None:
+    def find_functions_file(self, job_id: str) -> Path | None:
         """Return the file with a job's functions, or None if it was not fetched."""
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
@@ -123,7 +123,7 @@ class NodeInputFetcher:
         self._scratch = scratch
         self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
         self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
-        self._shared_locks: dict[str, threading.Lock] = {}  # by job
+        self._functions_locks: dict[str, threading.Lock] = {}  # by job
 
     def _job_folder(self, job_id: str) -> Path:
         """The folder for everything that is fetched for a job or a check. It belongs to this node
@@ -159,7 +159,7 @@ class NodeInputFetcher:
             attempt for attempt in tuple(self._attempts_with_folder) if attempt.job_id == job_id
         ]:
             self._attempts_with_folder.discard(attempt)
-        self._shared_locks.pop(job_id, None)
+        self._functions_locks.pop(job_id, None)
         if job_id in self._jobs_with_folder:
             self._jobs_with_folder.discard(job_id)
             remove(self._job_folder(job_id))
@@ -181,9 +181,9 @@ class NodeInputFetcher:
         folder.mkdir(parents=True, exist_ok=True)
         return folder
 
-    def find_functions_file(self, job_id: str, ref: BlockRef) -> Path | None:
+    def find_functions_file(self, job_id: str) -> Path | None:
         """The file with a job's functions, or None if it was not fetched."""
-        path = self._shared_path(job_id, ref)
+        path = self._functions_path(job_id)
         return path if path.exists() else None
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
@@ -270,8 +270,6 @@ class NodeInputFetcher:
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""
-        if not side.stage:
-            return self._fetch_shared(order, side.end)
         path = self._side_input_path(order.attempt.job_id, side)
         if path.exists():
             return path
@@ -279,19 +277,16 @@ class NodeInputFetcher:
         return unfinished.replace(path)  # simultaneous fetches write equal files
 
     def _list_pieces(self, side: SideInput) -> Sequence[bytes | BlockRef]:
-        if not side.stage:
-            return [side.end]
         end = StageEnd.decode(self._blocks.get(side.end))
         return [part.ref or part.inline for part in (end.samples if side.is_sample else end.parts)]
 
     def _side_input_path(self, job_id: str, side: SideInput) -> Path:
         """The name includes that of the stage's end, since a stage can run again."""
-        kind, end = "sample" if side.is_sample else "output", names.last_part(side.end.name)
+        kind, end = "sample" if side.is_sample else "output", side.end.name.rpartition("/")[2]
         return self._job_folder(job_id) / f"side-{side.stage}-{kind}-{end}"
 
     def _fetch_work(self, order: StartAttempt) -> LocalInput:
-        ref = order.functions.ref
-        functions = None if ref is None else self._fetch_shared(order, ref)
+        functions = self._fetch_functions(order)
         work = order.work
         if isinstance(work, ReduceWork):
             if self._is_remote is not None:
@@ -312,20 +307,19 @@ class NodeInputFetcher:
             return LocalInput(functions, self._join((), path))
         return LocalInput(functions)
 
-    def _fetch_shared(self, order: StartAttempt, ref: BlockRef) -> Path:
-        """Fetch a block that many attempts of a job read, unless an earlier one has fetched it."""
-        path = self._shared_path(order.attempt.job_id, ref)
-        if path.exists():
-            return path
+    def _fetch_functions(self, order: StartAttempt) -> Path | None:
+        if order.functions.ref is None:
+            return None
+        path = self._functions_path(order.attempt.job_id)
         # One fetch at a time: workers share large arrays only if they map the very same file.
-        with self._shared_locks.setdefault(order.attempt.job_id, threading.Lock()):
+        with self._functions_locks.setdefault(order.attempt.job_id, threading.Lock()):
             if not path.exists():
-                unfinished = self._make_folder(order) / "shared"
-                self._blocks.fetch(ref, unfinished).replace(path)
+                unfinished = self._make_folder(order) / "functions"
+                self._blocks.fetch(order.functions.ref, unfinished).replace(path)
         return path
 
-    def _shared_path(self, job_id: str, ref: BlockRef) -> Path:
-        return self._job_folder(job_id) / f"shared-{names.last_part(ref.name)}"
+    def _functions_path(self, job_id: str) -> Path:
+        return self._job_folder(job_id) / "functions"
 
     def _fetch_splits(self, order: StartAttempt, work: SampleWork) -> tuple[LocalSource, ...]:
         """Fetch the blocks of splits. Returns a file for each, with no path if it has no block."""

@@ -23,7 +23,6 @@ from map_reduce.messages import (
     MapWork,
     No,
     Queued,
-    SplitNeeds,
     StartAttempt,
     StopAttempt,
 )
@@ -63,17 +62,16 @@ class Orders:
 
     def start(self, effect: Start, stage: StageTasks = NO_STAGE) -> None:
         """Send an order to start an attempt with the next :meth:`flush`."""
-        needs = effect.needs or SplitNeeds(self._spec.functions, stage.side_inputs)
         order = StartAttempt(
             attempt=effect.attempt,
             epoch=self._epoch,
             master=self._me,
-            functions=needs.functions,
+            functions=self._spec.functions,
             work=effect.work,
             rules=self._rules,
             careful=effect.careful,
             skipping=effect.skipping,
-            side_inputs=needs.side_inputs,
+            side_inputs=stage.side_inputs,
             stage_label=stage.label,
             is_intermediate=stage.is_intermediate,
         )

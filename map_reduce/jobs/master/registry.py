@@ -22,7 +22,6 @@ from map_reduce.messages import (
     Busy,
     Done,
     EndJob,
-    FeedJob,
     GetJob,
     JobLine,
     JobsWatched,
@@ -107,19 +106,6 @@ class MasterRegistry:
         if job is None or job.ended_s is not None or (job.is_claimed and not message.begun):
             return True
         return message.position is not None and job.state.is_ahead_of(message.position)
-
-    def feed(self, message: FeedJob) -> Message:
-        """Add splits to an open job.
-
-        Several nodes can try to become its master of one epoch. Each takes the splits, so that the
-        work begins at once, but only the winner confirms them.
-        """
-        job = self._job(message.job_id)
-        if job is None or job.current_epoch != message.epoch:
-            return NoJob(message.job_id)
-        if job.ended_s is None and not job.put(message):
-            return Busy()
-        return Done() if job.is_claimed else NoJob(message.job_id)
 
     def cancel(self, job_id: str, by: str = "") -> Message:
         """Cancel a job, in the name of ``by``. An ended job stays as it is."""

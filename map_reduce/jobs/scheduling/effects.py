@@ -11,7 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from map_reduce.jobs.scheduling.stored import JobEnd, Shard, StageEnd
-from map_reduce.messages import Allowance, AttemptId, Skipping, SplitNeeds, Work
+from map_reduce.messages import Allowance, AttemptId, Skipping, Work
 from map_reduce.messages.identifiers import Member
 
 
@@ -24,7 +24,6 @@ class Start(msgspec.Struct, frozen=True):
     work: Work
     careful: bool
     skipping: Skipping | None = None
-    needs: SplitNeeds | None = None
 
 
 class Stop(msgspec.Struct, frozen=True):

@@ -17,7 +17,6 @@ from map_reduce.messages import (
     AttemptReport,
     AttemptsBegun,
     AttemptsRunning,
-    FeedJob,
     JobAdopted,
     RestoredWork,
     TaskRules,
@@ -133,7 +132,6 @@ Event = (
     | AttemptWithdrawn
     | AttemptReport
     | AttemptsRunning
-    | FeedJob
     | Tick
     | Cancel
 )

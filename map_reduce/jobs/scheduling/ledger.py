@@ -85,7 +85,7 @@ class Ledger:
         self.tally = JobTally(stage.earlier)  # of all attempts that count
         self.records = 0  # input records mapped by attempts that count
         self.keys = 0  # keys reduced by attempts that count
-        self._splits: list[Split] = []
+        self._splits: tuple[Split, ...] = ()
         self._cache: StageCache | None = None
         self._parts: dict[tuple[int, int], MapTask] = {}  # tasks that begin inside a split
         self._parts_in_shard: Counter[int] = Counter()
@@ -97,24 +97,17 @@ class Ledger:
         self._input_ends = spec.input_ends
         self._cache = None if spec.cache is None else StageCache(spec, self.stage)
         self.partition_bytes = [0] * self.partitions
-        self.add_splits(spec.splits)
-
-    def add_splits(self, splits: Sequence[Split]) -> list[MapTask]:
-        """Create a task for each of these further splits, and return them."""
-        tasks = [
+        self._splits = spec.splits
+        self.maps = [
             MapTask(
                 index,
                 size_bytes=get_split_bytes(split),
                 records=count_split_records(split),
                 readers_only=bool(get_split_path(split)),
             )
-            for index, split in enumerate(splits, len(self.maps))
+            for index, split in enumerate(spec.splits)
         ]
-        self._splits += splits
-        self.maps += tasks
-        self.maps_missing += len(tasks)
-        self.maps_total += len(tasks)
-        return tasks
+        self.maps_missing = self.maps_total = len(spec.splits)
 
     def map_tasks(self, first: int = 0, last: int | None = None) -> Iterable[MapTask]:
         """The tasks of the splits first … last - 1, in input order."""
@@ -141,8 +134,6 @@ class Ledger:
             win_bytes += KEPT_BYTES if with_samples else KEPT_BYTES // 2
         of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
         of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
-        if self.stage.is_open:  # it has no shards
-            return max(0, of_memory)
         return max(0, min(of_shard - maps_per_shard(self.partitions), of_memory))
 
     def _shard_of(self, task: MapTask) -> int:
@@ -387,7 +378,7 @@ def part_with_span(task: MapTask) -> OutputPart:
     assert task.output is not None
     assert task.output.kept is not None
     end = 0 if task.following is None else task.following.first
-    span = PartSpan(task.index, task.first, end, task.output.counts.wall_s)
+    span = PartSpan(task.index, task.first, end)
     return replace(task.output.kept.part, span=span)
 
 

@@ -67,8 +67,7 @@ The rules:
     job's record before an attempt gets them (``call_budget.py``).
 12. **Stream.** If a client reads the last stage while it runs, its parts are listed as soon as they
     cannot change (``streaming.py``). Its tasks begin in the order of the input. A failed task ends
-    the job only when all records before the failed one are mapped, as it would in a loop. The
-    client of an open job adds its splits (FeedJob).
+    the job only when all records before the failed one are mapped, as it would in a loop.
 13. **Pieces.** If a stage with a concurrency streams, its attempts hand over pieces of their output
     while they run. The task is divided after each piece and committed, and the attempt goes on
     with the new task. An attempt whose next output does not begin where its task does is lost.
@@ -142,7 +141,6 @@ from map_reduce.messages import (
     AttemptsRunning,
     Failed,
     Failure,
-    FeedJob,
     Figures,
     GivenBack,
     JobSpec,
@@ -237,15 +235,13 @@ class JobScheduler:
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger(stage, epoch)
-        if stage.is_open:
-            self.ledger.cut(spec)
         self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
         self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)
         self.map_queue = TaskQueue()
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
         self.divider = TaskDivider(self.ledger)
-        self.stream = PartStream(self.ledger, self.divider, now_s) if stage.streams else None
+        self.stream = PartStream(self.ledger, self.divider) if stage.streams else None
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage(stage.label, now_s)
@@ -319,9 +315,6 @@ class JobScheduler:
                 self._on_given_back(event)
             case PiecesMade():
                 self._on_pieces(event)
-            case FeedJob() if self.stream is not None:
-                for task in self.stream.feed(event, self._now_s):
-                    self.map_queue.add(task)
             case Tick():
                 self._on_tick()
             case Cancel():
@@ -388,11 +381,10 @@ class JobScheduler:
 
     def _advance(self, backs_up: bool) -> None:
         ledger, slots, splits = self.ledger, self.nodes.slots_total, self.spec.splits
-        if self.phase is JobPhase.WAITING and (splits or ledger.stage.is_open):
+        if self.phase is JobPhase.WAITING and splits:
             if not slots:
                 return
-            if not ledger.stage.is_open:
-                ledger.cut(self.spec)
+            ledger.cut(self.spec)
             if self.calls is not None:
                 self.calls.divide_tasks()
             self._fill_queues()
@@ -409,7 +401,7 @@ class JobScheduler:
             self._assign()
             if backs_up and self.calls is None:
                 self._back_up()
-        elif not (self.stream and self.stream.takes_input):
+        else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
     def _on_taken_over(self, event: TakenOver) -> None:
@@ -471,8 +463,8 @@ class JobScheduler:
         self._progress.close(self._real_s)
         self.commits.ended()
         tally = self.ledger.final_tally(parts if phase is JobPhase.DONE else None)
-        if self.stream is not None and phase is not JobPhase.CANCELLED:
-            parts = self.stream.parts_at_end(has_failed=failure is not None)
+        if self.stream is not None and phase is JobPhase.FAILED:
+            parts = self.ledger.parts()
         if secrets := self.spec.functions.secrets:
             from map_reduce.jobs.history import secrecy  # late: few jobs hold a secret
 
@@ -599,8 +591,7 @@ class JobScheduler:
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         skipping = self.retry_policy.skipping(task, node)
-        needs = None if self.stream is None else self.stream.needs.get(index)
-        self._effects.append(Start(node.member, id_, work, careful, skipping, needs))
+        self._effects.append(Start(node.member, id_, work, careful, skipping))
 
     def _on_given_back(self, event: GivenBack) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -755,8 +746,7 @@ class JobScheduler:
             self.divider.sizer.mapped(output.counts.records_in, output.counts.wall_s)
             if self.stream is not None:
                 self.stream.add(done)
-        if not self.ledger.stage.is_open:
-            self.commits.won(done, self._now_s)
+        self.commits.won(done, self._now_s)
         if not isinstance(done, ReduceTask):
             self._progress.add(output.counts)
         if (failure := self.retry_policy.excess(self.ledger)) is not None:
@@ -768,8 +758,7 @@ class JobScheduler:
         if outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
-            if not self.ledger.stage.is_open:
-                self.commits.failed(task, self._now_s)
+            self.commits.failed(task, self._now_s)
             self._back_to_pending(task)
         elif self.stream and isinstance(task, MapTask) and self.stream.postpone(failure):
             self._give_up_from(task)
@@ -809,8 +798,6 @@ class JobScheduler:
             now_s, self.limits.node_silence_s_max, self.limits.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
-        if self.stream is not None and self.stream.is_idle(now_s):
-            self._stall_timeout.served(now_s)
         # A batch that cannot be written is a problem of the ledger, not of a node.
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()

@@ -192,7 +192,7 @@ class StageSequence:
             self.number,
             stage.is_map_only,
             stage.records_at_a_time,
-            () if plan.is_open else tuple(accumulate(map(len, inputs))),
+            tuple(accumulate(map(len, inputs))),
             tuple(self._side_inputs(stage)),
             earlier,
             calls=stage.calls,
@@ -200,7 +200,6 @@ class StageSequence:
             is_intermediate=not (self.is_last or self._is_kept_in_script),
             reduces_quickly=stage.reduces_quickly,
             streams=self._streams(stage),
-            is_open=plan.is_open,
             has_loop=plan.has_loop,
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
         )
@@ -323,9 +322,6 @@ class StageSequence:
         if not self._stages:
             return current
         summary = stage_totals.summarize(self._current, current, ending)
-        if self._spec.plan is not None and self._spec.plan.is_open and current.phase != "done":
-            summary = replace(summary, fraction=0.0, is_open=True)
-            current = replace(current, left=None)
         stages = (
             *(end.summary for end in self._ends),
             summary,

@@ -54,7 +54,7 @@ class StageTasks(NamedTuple):
         label: the number under which people see it; 0 if there is none.
         is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
             stages read such an output.
-        streams, is_open, has_loop: as in ``StagePlan``.
+        streams, has_loop: as in ``StagePlan``.
         step_items: the number of items of its step, if it gets only the different ones; else 0.
     """
 
@@ -69,7 +69,6 @@ class StageTasks(NamedTuple):
     is_intermediate: bool = False
     reduces_quickly: bool = False
     streams: bool = False
-    is_open: bool = False
     has_loop: bool = False
     step_items: int = 0
 

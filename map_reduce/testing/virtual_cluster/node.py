@@ -32,7 +32,6 @@ from map_reduce.messages import (
     Answer,
     Answers,
     AttemptId,
-    BlockRef,
     DeleteStageData,
     Done,
     EndJob,
@@ -72,7 +71,7 @@ SENDERS_MAX = 3
 class SimulatedFetcher:
     """Checks that the map outputs exist; here they have no bytes."""
 
-    def find_functions_file(self, job_id: str, ref: BlockRef) -> None: ...
+    def find_functions_file(self, job_id: str) -> None: ...
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
         for source in order.work.sources if isinstance(order.work, ReduceWork) else ():

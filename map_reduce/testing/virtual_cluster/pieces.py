@@ -61,7 +61,7 @@ class SimulatedPieces:
         counts = replace(output.counts, calls_started=len(self._run.calls) - self._calls_counted)
         self._calls_counted = len(self._run.calls)
         if end or mapping.first != self._order.attempt.first:
-            span = PartSpan(self._order.attempt.task, mapping.first, end, 0.0)
+            span = PartSpan(self._order.attempt.task, mapping.first, end)
             kept = replace(output.kept, part=replace(output.kept.part, span=span))
             output = replace(output, kept=kept)
         return replace(output, counts=counts)

@@ -277,6 +277,10 @@ jobs = {
 ended = {job.id for job in jobs.values()}
 wait_until(lambda: list_ended() == ended)
 counts = jobs["counts"].broadcast()
+if hasattr(server, "map"):  # 0.4.0 keeps a job for it, which waits for further items
+    known = {job.id for job in server.jobs()}
+    next(loop := server.map(abs, range(10**9)))
+    [jobs["loop"]] = [job for job in server.jobs() if job.id not in known]
 
 # These two take both slots. So the jobs after them are stored, but cannot end.
 one_worker = Options(workers_per_node=1)
@@ -488,6 +492,7 @@ def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str)
     assert results.splitlines() == [
         f"finished: {revenue}",
         "failed: ValueError: invalid literal for int() with base 10: 'two'",
+        *(["loop: []"] if release == FOURTH else []),
         f"interrupted: {revenue}",
         "calls: [('1', 1), ('3', 1), ('two', 3)]",
         f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
