@@ -91,6 +91,10 @@ def start_workers_early(
         scratch.close()
         raise
     spawner.prepare(prestarted)
+    if in_script:
+        from map_reduce.shipping.installed_imports import list_packages_of_script
+
+        spawner.preload(list_packages_of_script())
     return StartingWorkers(scratch, spawner)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
+import types
 from collections import Counter
 from collections.abc import Callable, Iterable
 
@@ -10,8 +12,8 @@ from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.ownership import DEPENDENCIES, MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.util import environment
 
-FEW_MODULES, MANY_MODULES = 20, 700
-"""Importing fewer modules takes no time; importing many takes seconds."""
+FEW_MODULES = 20
+"""Importing fewer modules takes no time."""
 
 _ALWAYS_IMPORTED = sys.stdlib_module_names | DEPENDENCIES | {THIS_LIBRARY, "cffi", "_cffi_backend"}
 
@@ -39,17 +41,33 @@ def digest_of_imports() -> bytes:
 
 
 def slow_imports(functions: bytes) -> bytes:
-    """Return the names of installed packages that the pickled functions name, if importing them
-    takes seconds: b"scipy torch"."""
-    if len(sys.modules) < MANY_MODULES:
-        return b""
-    modules = Counter(name.partition(".")[0] for name in [*sys.modules])
-    large = {root: count for root, count in modules.items() if count >= FEW_MODULES}
-    named = {
-        root: count
-        for root, count in large.items()
-        if root not in _ALWAYS_IMPORTED
-        and not is_user_module(sys.modules.get(root))
-        and root.encode() in functions
-    }
-    return " ".join(sorted(named)).encode() if sum(named.values()) >= MANY_MODULES else b""
+    """Return the large installed packages that the pickled functions name: b"scipy torch"."""
+    return " ".join(root for root in _list_large_packages() if root.encode() in functions).encode()
+
+
+def list_packages_of_script() -> list[str]:
+    """Return the large installed packages whose modules, functions or classes the script names."""
+    main = sys.modules.get("__main__")
+    if main is None or _is_installed_program(main):
+        return []  # a tool has started it, such as pytest
+    modules = set()
+    for value in [*vars(main).values()]:
+        if type(value) is types.ModuleType:
+            modules.add(value.__name__)
+        elif issubclass(type(value), type | types.FunctionType):
+            modules.add(str(value.__module__))
+    roots = {name.partition(".")[0] for name in modules} - _ALWAYS_IMPORTED - MAIN_NAMES
+    return [root for root in _list_large_packages() if root in roots] if roots else []
+
+
+def _list_large_packages() -> list[str]:
+    counts = Counter(name.partition(".")[0] for name in [*sys.modules])
+    large = {root for root, count in counts.items() if count >= FEW_MODULES} - _ALWAYS_IMPORTED
+    return sorted(root for root in large if not is_user_module(sys.modules.get(root)))
+
+
+def _is_installed_program(main: types.ModuleType) -> bool:
+    """Whether it is a module of an installed package, or a command beside the interpreter."""
+    if (spec := getattr(main, "__spec__", None)) is not None and spec.parent:
+        return not is_user_module(sys.modules.get(spec.parent.partition(".")[0]))
+    return os.path.dirname(getattr(main, "__file__", None) or "") == os.path.dirname(sys.executable)

@@ -30,7 +30,7 @@ from map_reduce.pickling import arrival
 from map_reduce.pickling.pickler import ValuePickler, dump_bytes
 from map_reduce.shipping import functions as shipping
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.installed_imports import MANY_MODULES, digest_of_imports, slow_imports
+from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.util.user_warnings import logged_warnings
 
@@ -279,11 +279,8 @@ def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monke
     assert digest_of_imports() == before
 
 
-def test_packages_whose_import_takes_seconds_are_named(monkeypatch):
-    assert slow_imports(b"numpy") == b""
-    for number in range(MANY_MODULES):
-        name = f"numpy.part{number}"
-        monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
+def test_large_packages_of_the_functions_are_named():
+    pytest.importorskip("numpy")
     assert slow_imports(b"... numpy.array ...") == b"numpy"
     assert slow_imports(b"... json ...") == b""
 

@@ -140,7 +140,10 @@ class MapLoop:
     def _has_room(self) -> bool:
         run = self._run
         has_memory = self._waiting_bytes < WAITING_BYTES_MAX and not run.latest.is_failing
-        return has_memory and run.batches_in_flight < run.latest.batches_wanted
+        wanted = run.latest.batches_wanted
+        if not (self._items_done or self._given.go_singly):  # until their speed is known
+            wanted //= 2
+        return has_memory and run.batches_in_flight < wanted
 
     def _add_batch(self) -> float:
         """Send the next items. Returns how long it took to get them."""

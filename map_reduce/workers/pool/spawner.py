@@ -8,8 +8,10 @@ worker.
 
 If jobs need the same packages again and again, another fork server imports these, and the processes
 of such jobs are its forks (``workers/child/preload.py``). A node has few of these fork servers,
-in a part of its memory: those that were used last. If the import takes seconds, as for torch, the
-workers of a script's first job wait for such a fork server: otherwise each would import the same.
+in a part of its memory: those that were used last.
+
+A script has one such server for all its jobs and loops. It begins at once, with the large packages
+that the script has imported. While it imports, a job waits for it only if it needs much of that.
 
 A fork server can end before it has forked anything, or report other threads (for example because a
 ``.pth`` file imports a library that starts some). Then fork servers are impossible here, and every
@@ -42,6 +44,9 @@ PRELOADED_SERVERS_MAX = 3
 PRELOAD_MEMORY_SHARE = 4
 """Their part of the memory is at most one in so many."""
 
+MANY_MODULES = 700
+"""Importing so many takes seconds, so one process does it even for a script's first job."""
+
 IMPORT_SETS_MAX = 32
 """For how many kinds of imports a node remembers what jobs have imported."""
 
@@ -59,6 +64,8 @@ class _Preload:
         self.loading: ForkServer | None = None
         """It still imports them, and will replace the other."""
         self.is_possible = True
+        self.is_guessed = False
+        """Whether it has modules that no job has needed yet."""
 
     def fork_servers(self) -> list[ForkServer]:
         return [entry for entry in (self.fork_server, self.loading) if entry is not None]
@@ -103,6 +110,22 @@ class WorkerSpawner:
         if it has the same settings."""
         with self._lock, contextlib.suppress(OSError):  # reported when a worker is wanted
             self._general_server(prestarted)
+
+    def preload(self, packages: Sequence[str]) -> None:
+        """Begin to import these packages of the script, which its workers will probably need."""
+        with self._lock:
+            if packages and self._in_script and self._possible:
+                preload = self._preloads.setdefault(b"", _Preload())
+                preload.is_guessed = True
+                self._load_more(preload, _loaded_parts(packages))
+
+    def _load_more(self, preload: _Preload, names: Sequence[str]) -> None:
+        """Start the script's next fork server with packages. Call with the lock held."""
+        preload.repeated.update(dict.fromkeys(names))
+        if preload.loading is not None:
+            self._retire(preload.loading)
+        with contextlib.suppress(OSError):  # workers import the packages themselves
+            preload.loading = ForkServer(self.launch, None, [*preload.repeated])
 
     def start(
         self, connection: int, lifeline: int, errors: int, imports: bytes | None = b""
@@ -155,7 +178,7 @@ class WorkerSpawner:
             return
         names = [*filter(_is_installed, imported.names)] if self._in_script else imported.names
         with self._lock:
-            preload = self._preloads.setdefault(job.imports, _Preload())
+            preload = self._preloads.setdefault(self._key_for(job.imports), _Preload())
             repeated = [
                 entry
                 for entry in names
@@ -177,23 +200,26 @@ class WorkerSpawner:
         if not imports:
             return False
         with self._lock:
-            return self._preloaded_server(imports) is not None
+            own = self._preloaded_server(imports)
+            return own is not None and own is not self._preloaded_server(b"")
+
+    def _key_for(self, imports: bytes) -> bytes:
+        return b"" if self._in_script else imports
 
     def _preloaded_server(self, imports: bytes) -> ForkServer | None:
         """Return the fork server that has preloaded what such jobs need. Call with the lock
         held."""
-        if self._in_script and imports and imports not in self._preloads:
-            self._preloads[imports] = _Preload()
-            self._preloads[imports].repeated = dict.fromkeys(
-                _loaded_parts(imports.decode().split())
-            )
-        if (preload := self._preloads.get(imports)) is None:
+        key = self._key_for(imports)
+        if self._in_script and imports:
+            self._preloads.setdefault(key, _Preload())
+        if (preload := self._preloads.get(key)) is None:
             return None
-        self._preloads[imports] = self._preloads.pop(imports)
+        self._preloads[key] = self._preloads.pop(key)
         loading, fork_server = preload.loading, preload.fork_server
         if loading is not None and loading.status is not None:
             log.info("packages are not imported ahead: %s", loading.error_output())
-            preload.loading, preload.is_possible = None, False
+            preload.loading, preload.is_possible = None, preload.is_guessed
+            preload.repeated, preload.is_guessed = {}, False
             loading.end()
         elif loading is not None and loading.is_serving:
             preload.loading, preload.fork_server = None, loading
@@ -205,11 +231,27 @@ class WorkerSpawner:
             fork_server.status is not None or not fork_server.is_fresh()
         ):
             self._retire(fork_server)
-        if not (self._in_script and imports and preload.is_possible and self._possible):
+        if self._in_script and imports and preload.is_possible and self._possible:
+            return self._choose_for_script(preload, imports.decode().split())
+        return preload.fork_server
+
+    def _choose_for_script(self, preload: _Preload, packages: Sequence[str]) -> ForkServer | None:
+        """Return the fork server for a job that names these packages. If it is still importing, it
+        forks when it has ended that. Call with the lock held."""
+        if preload.fork_server is not None and preload.fork_server.has(packages):
             return preload.fork_server
-        if preload.fork_server is None and preload.loading is None:
-            preload.loading = ForkServer(self.launch, None, [*preload.repeated])
-        return preload.fork_server or preload.loading  # which forks when it has imported them
+        needed, loading = _loaded_parts(packages), preload.loading
+        if loading is not None and not loading.is_fresh():
+            self._retire(loading)
+        elif loading is not None:
+            covered = sum(name in preload.repeated for name in needed)
+            is_much = covered >= min(MANY_MODULES, len(preload.repeated) / 2)
+            if is_much and len(needed) - covered < MANY_MODULES:
+                return loading
+        if len(needed) >= MANY_MODULES:
+            self._load_more(preload, needed)
+            return preload.loading
+        return preload.fork_server
 
     def _free_memory(self) -> None:
         """End the fork servers with packages that were not used for longest, if there are too many
