@@ -68,6 +68,8 @@ def import_optional_parts() -> None:
     import map_reduce.execution.map.sort_sample
     import map_reduce.execution.map.wrappers
     import map_reduce.execution.text_batches
+    import map_reduce.pickling.pickler
+    import map_reduce.pickling.results
     import map_reduce.readers.columns.text
     import map_reduce.readers.frames  # noqa: F401
 
