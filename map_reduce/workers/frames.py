@@ -81,7 +81,7 @@ class SetAllowance(_Frame, frozen=True):
     arrived_s: float  # at the node, by the machine's monotonic clock; its lease counts from then
 
 
-class Feed(_Frame, frozen=True):
+class FeedItems(_Frame, frozen=True):
     """Items for the running lane. ``files`` has the path of each that is not inline, in order."""
 
     number: int
@@ -193,7 +193,7 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Preempt | SetAllowance | Feed | CleanUp
+ToWorker = Run | Recall | Preempt | SetAllowance | FeedItems | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
 _AboutAttempt = Report | GaveBack | EntryMade | Answered | Recalled | Ended
 FromWorker = _AboutValues | _AboutAttempt | Ready | Imported

@@ -22,7 +22,7 @@ def choose_batch_s(elapsed_s: float) -> float:
     return min(max(BATCH_S_MIN, BATCH_SHARE * elapsed_s), BATCH_S_MAX)
 
 
-class _Mean:
+class _RecentMean:
     """An amount for each item, mostly of the latest batches."""
 
     def __init__(self) -> None:
@@ -40,8 +40,8 @@ class BatchPacer:
 
     def __init__(self) -> None:
         self._items_max = 1
-        self._work_s, self._read_s = _Mean(), _Mean()
-        self._item_bytes, self._result_bytes = _Mean(), _Mean()
+        self._work_s, self._read_s = _RecentMean(), _RecentMean()
+        self._item_bytes, self._result_bytes = _RecentMean(), _RecentMean()
 
     @property
     def item_s(self) -> float:

@@ -28,7 +28,7 @@ RECORDS_PER_ROUND = 100
 """After so many admissions, the calls get their turn on the event loop."""
 
 
-class Caller:
+class CallRunner:
     """Makes the calls of one attempt. A subclass decides which records are admitted, and takes
     their outcomes. Only :meth:`status` is for other threads."""
 

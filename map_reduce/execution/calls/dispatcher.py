@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, Caller
+from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.journal import JournalWriter
@@ -43,7 +43,7 @@ class DispatchRules(NamedTuple):
     stops_at_error: bool
 
 
-class Dispatcher(Caller):
+class Dispatcher(CallRunner):
     """Admits the records of a split in their order, and journals their outcomes."""
 
     def __init__(

@@ -24,7 +24,7 @@ from typing import NoReturn
 
 from map_reduce.counters import Origin, counting, providing_origins
 from map_reduce.errors import FunctionError, MapReduceError, UserCodeError
-from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, Caller
+from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import Invoker, get_event_loop
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
@@ -106,7 +106,7 @@ def _refuse_origin() -> NoReturn:
     )
 
 
-class _LaneCaller(Caller):
+class _LaneCaller(CallRunner):
     """Admits the records of its ``queue``, from whose end another thread can take them back."""
 
     def __init__(self, loop: LoopFunction, order: StartAttempt, tracker: ProgressTracker) -> None:

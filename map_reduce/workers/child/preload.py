@@ -1,11 +1,11 @@
 """Imports the packages of jobs in a fork server, so that its workers start with them.
 
-Each job has processes of its own, and importing pandas or torch
-takes seconds of processor time in each of them. So once two jobs have needed the same packages, or
-if a script names them, another fork server imports them, and the processes of further such jobs are its forks. Only
-packages that the script itself has imported count, and no module of the user: a job finds nothing
-that it would not find in the script. On a cluster, the scripts of these jobs must have imported the
-same packages, and set the same environment variables, which packages can read on import.
+Each job has processes of its own, and importing pandas or torch takes seconds of processor time in
+each of them. So once two jobs have needed the same packages, or if a script names them, another
+fork server imports them, and the processes of further such jobs are its forks. Only packages that
+the script itself has imported count, and no module of the user: a job finds nothing that it would
+not find in the script. On a cluster, the scripts of these jobs must have imported the same
+packages, and set the same environment variables, which packages can read on import.
 
 A fork copies one thread only, and others could hold a lock that is then never released. Numeric
 libraries start threads when they are imported, but end them before each fork. If other threads are
@@ -61,8 +61,6 @@ def preload_modules(names: Sequence[str]) -> int:
 def import_optional_parts() -> None:
     """Import the parts of this library that only some jobs use. A fork server's first workers
     import those that they need by themselves; all later workers share them."""
-    import cloudpickle  # noqa: F401
-
     import map_reduce.execution.map.collectors.part
     import map_reduce.execution.map.column_groups
     import map_reduce.execution.map.sort_sample
@@ -72,6 +70,9 @@ def import_optional_parts() -> None:
     import map_reduce.pickling.results
     import map_reduce.readers.columns.text
     import map_reduce.readers.frames  # noqa: F401
+    from map_reduce.pickling.cloudpickle_internals import load_cloudpickle
+
+    load_cloudpickle()
 
 
 def is_fork_safe() -> bool:

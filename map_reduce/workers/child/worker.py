@@ -78,7 +78,7 @@ from map_reduce.workers.frames import (
     CleanUp,
     Ended,
     EntryMade,
-    Feed,
+    FeedItems,
     FromWorker,
     GaveBack,
     Imported,
@@ -356,7 +356,7 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    if not isinstance(message, SetAllowance | Feed):  # these can come at any pace
+                    if not isinstance(message, SetAllowance | FeedItems):  # they come at any pace
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
@@ -373,7 +373,7 @@ class WorkerProcess:
             lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
             tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))
-        elif isinstance(message, Feed):
+        elif isinstance(message, FeedItems):
             if (fed := self._trackers.get(message.number)) is not None:
                 fed.inbox.put((message.feed, message.files))
         elif isinstance(message, CleanUp):

@@ -41,7 +41,7 @@ from map_reduce.workers.frames import (
     Answered,
     Ended,
     EntryMade,
-    Feed,
+    FeedItems,
     FromWorker,
     GaveBack,
     Preempt,
@@ -318,7 +318,7 @@ class Slot:
         while True:
             self._send_allowance(task)
             while isinstance(task.calls, LaneLink) and task.calls.feeds:
-                worker.send(Feed(task.number, *task.calls.feeds.popleft()))
+                worker.send(FeedItems(task.number, *task.calls.feeds.popleft()))
             if task.is_preempted != is_preempted:
                 is_preempted = not is_preempted
                 worker.send(Preempt(task.number, is_preempted))
