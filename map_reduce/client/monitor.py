@@ -43,13 +43,6 @@ STOP_S_MAX = 0.5
 """How soon a wait that another thread can stop notices this, if the nodes answer."""
 
 
-class _Troubles:
-    """Since when no node has answered, and since when the job waits for nodes."""
-
-    outage: Outage | None = None
-    blockage: Blockage | None = None
-
-
 class JobMonitor:
     """Asks for the status of a job, waits for its end, and remembers its final status.
 
@@ -78,7 +71,6 @@ class JobMonitor:
         self._job_id = submitted.job_id
         self._name = name
         self._show_progress = show_progress
-        self._stream_troubles = _Troubles()
         self._inputs = list(inputs)
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
@@ -171,8 +163,8 @@ class JobMonitor:
             JobLostError: no node has answered for too long, or the session was closed.
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
-        # The reader of a stream waits in short turns, so their troubles add up.
-        troubles = _Troubles() if position is None else self._stream_troubles
+        outage: Outage | None = None
+        blockage: Blockage | None = None
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
@@ -186,25 +178,24 @@ class JobMonitor:
                 except (ClusterError, JobLostError) as error:
                     if self._session.is_closed:
                         raise JobLostError(self._closed_message()) from error
-                    outage = troubles.outage or Outage(self._session, partial(_warn, bar))
-                    troubles.outage = outage
+                    outage = outage or Outage(self._session, partial(_warn, bar))
                     if not outage.allows_retry(
                         is_silent=self._session.peers.silences > silences,
                         is_busy=isinstance(error, Refused),
                     ):
                         raise outage.describe_loss(self._job_id, error) from error
                 else:
-                    troubles.outage = None
+                    outage = None
                     if status.progress.phase in ENDED:
                         return status
                     if position is not None and _is_beyond(status, position):
                         bar.show(JobProgress.of(status.progress))
                         return status
                     if not status.waiting_for:
-                        troubles.blockage = None
-                    elif troubles.blockage is None:
-                        troubles.blockage = Blockage(self._session, partial(_warn, bar))
-                    elif troubles.blockage.finds_nodes_lost(status.waiting_for):
+                        blockage = None
+                    elif blockage is None:
+                        blockage = Blockage(self._session, partial(_warn, bar))
+                    elif blockage.finds_nodes_lost(status.waiting_for):
                         self._warn_of_missing_nodes(status, bar)
                     bar.show(JobProgress.of(status.progress))
                     self._session.follow_members()
