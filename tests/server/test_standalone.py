@@ -31,9 +31,10 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
 from map_reduce.server.clustered import build_ring
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.standalone import StandaloneRepair, StandaloneRing, StandaloneTransport
+from map_reduce.server.standalone import StandaloneRepair, StandaloneRing
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers
+from map_reduce.transport.standalone import StandaloneTransport
 
 ME = Member(Address("embedded", 1), 7)
 JOB = f"{3:064x}"

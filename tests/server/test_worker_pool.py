@@ -40,6 +40,12 @@ def test_an_error_while_a_scripts_node_starts_is_raised_as_it_is(
         raise ConfigError("no node today")
 
     monkeypatch.setattr("map_reduce.server.node.Node", refuse)
+    with (
+        ServerInterface("embedded", quiet=True, slots=1) as server,
+        pytest.raises(ConfigError, match="no node today"),
+    ):
+        server.read([1]).collect()
+    monkeypatch.setattr("map_reduce.server.script_node.open_lending", refuse)
     with pytest.raises(ConfigError, match="no node today"):
         ServerInterface("embedded", quiet=True)
 

@@ -48,6 +48,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         return plain[kind]
     if get_origin(kind) is Annotated:
         bare, bounds = get_args(kind)
+        if bounds.pattern is not None:
+            return st.from_regex(bounds.pattern)
         if bounds.max_length is not None:
             return values(bare)  # which are short, all of them
         if bare is float:
