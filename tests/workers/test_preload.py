@@ -154,8 +154,9 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
         with open(f"/proc/{os.getppid()}/maps") as maps:
             yield "is ahead", "_multiarray_umath" in maps.read()
 
-    with process_pool(scratch, slots=2, in_script=True) as pool:
-        for package, is_ahead in ((b"numpy", True), (b"lively", False), (b"", False)):
+    monkeypatch.setattr(spawner, "MANY_MODULES", 1)
+    for package, is_ahead in ((b"numpy", True), (b"lively", False), (b"", False)):
+        with process_pool(scratch, slots=2, in_script=True) as pool:
             functions = msgspec.structs.replace(functions_of(about), imports=package)
             ends = [
                 start(pool, order(about, [0], job_id=str(package), task=task, functions=functions))
