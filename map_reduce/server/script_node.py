@@ -65,6 +65,8 @@ class ScriptNode:
             )
             status_file = StatusFileWriter(self.handle, self.lending.printed)
             closers.callback(status_file.close)
+            if status_file.is_watched():  # at the script's exit, no thread could be started
+                self._node = self.whole
             task = status_file.step, lambda: STATUS_INTERVAL_S
             thread = PeriodicThread("map-reduce-status-file", task, after_s=STATUS_AFTER_S)
             thread.start()

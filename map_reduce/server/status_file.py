@@ -122,6 +122,13 @@ class StatusFileWriter:
         """Write the description if a dashboard is open."""
         self._write(ended=False)
 
+    def is_watched(self) -> bool:
+        """Whether a dashboard is open."""
+        try:
+            return self._has_viewer(self._find_folder() / VIEWER_FILE)
+        except RuntimeError:  # no home
+            return False
+
     def _write(self, *, ended: bool) -> None:
         if self._failed:
             return
