@@ -50,6 +50,7 @@ class BatchScheduler(LoopScheduler):
 
     def note_news(self, member: Member, news: NewsItem) -> None:
         assert isinstance(news, BatchEnded | BatchShortened | BatchWithdrawn)
+        self._stop_unwanted()
         if (attempt := self.attempts.get(news.attempt)) is None:  # it was stopped
             return
         task = attempt.task
@@ -83,6 +84,7 @@ class BatchScheduler(LoopScheduler):
                     self._start(task, free)
 
     def _assign(self) -> None:
+        self._stop_unwanted()
         while self.nodes and (task := self.ledger.peek()) is not None:
             node = min(self._choose_nodes(task), key=attrgetter("load"))
             if node.queued >= 0:
@@ -121,6 +123,8 @@ class BatchScheduler(LoopScheduler):
 
     def _end(self, attempt: Attempt, kind: str) -> None:
         super()._end(attempt, kind)
+        if kind:
+            self.figures.count_attempt(has_failed=kind == "failed")
         self._withdrawing.discard(attempt.id)
         task = attempt.task
         task.attempts = tuple(other for other in task.attempts if other is not attempt)
@@ -175,9 +179,10 @@ class BatchScheduler(LoopScheduler):
         if rest is not None:
             self.ledger.put_back(task)
         self.ledger.fail(failure, (rest or task).place)
-        unwanted = []
-        for other in self.attempts.values():
-            assert isinstance(other.task, MapTask)
-            if not self.ledger.is_open(other.task):
-                unwanted.append(other)
-        self._stop_all(unwanted)
+
+    def _stop_unwanted(self) -> None:
+        """Stop the attempts at the tasks that a failure has given up."""
+        for attempt in [*self.attempts.values()] if self.ledger.is_failing else ():
+            assert isinstance(attempt.task, MapTask)
+            if not self.ledger.is_open(attempt.task):
+                self._stop_all([attempt])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from map_reduce.jobs.scheduling.tasks import Attempt
 from map_reduce.jobs.scheduling.timeline import TimelineRecorder
 from map_reduce.loops.ledger import LoopLedger
 from map_reduce.messages.jobs import Figures, Spread
@@ -26,11 +25,14 @@ class LoopFigures:
         self._times: list[float] = []  # of every ``_step``-th attempt that counts
         self._step, self._counted, self._longest_s = 1, 0, 0.0
 
-    def note_attempt(self, attempt: Attempt, kind: str, now_s: float) -> None:
+    def count_attempt(self, *, has_failed: bool) -> None:
+        """Count an attempt at a batch, or at an item of a lane."""
         self.attempts += 1
-        self.failed += kind == "failed"
-        if not attempt.waits:
-            self.timeline.ended(attempt, kind, now_s)
+        self.failed += has_failed
+
+    def add_lane_time(self, counts: Counts) -> None:
+        self._sums["user_s"] += counts.user_s
+        self._sums["wall_s"] += counts.wall_s
 
     def mark(self, now_s: float, ledger: LoopLedger, attempts: int, slots: int) -> None:
         """Note the loop's progress, if that is due."""

@@ -5,7 +5,8 @@ limits as the attempts of a job's stage do (``jobs/scheduling/call_shares.py``).
 
 1. While items wait, lanes are opened: one for each slot, and at most one for each call in flight.
 2. A lane gets items once it has begun: those that it can call at once, and enough further ones that
-   it never waits for the script. If another lane has nothing to do, these are recalled.
+   it never waits for the script. If another lane has nothing to do, these are recalled. Without a
+   concurrency, one call runs in each slot, so lanes are opened for these items too.
 3. Items that a lane has not answered at its end wait again.
 4. A crash cannot be traced while calls run side by side. So an item that has met two crashes goes
    to a *careful* lane, which gets one item at a time.
@@ -17,6 +18,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from itertools import chain, islice
 from operator import attrgetter
 
 import msgspec
@@ -62,6 +64,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     Attributes:
         items: those without an answer, by their numbers.
         answered: how many answers have come since the last tick.
+        started, retried: its calls so far, by its statuses and its answers.
     """
 
     attempt: Attempt
@@ -71,6 +74,8 @@ class _OpenLane(msgspec.Struct, eq=False):
     items: dict[int, MapTask] = msgspec.field(default_factory=dict)
     takes_items: bool = False
     answered: int = 0
+    started: int = 0
+    retried: int = 0
     answers_per_s: float = 0.0
 
     @property
@@ -129,8 +134,11 @@ class LaneScheduler(LoopScheduler):
         for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
             self._on_status(lane, lane.status)
         self._rebalance()
-        if self.ledger.peek() is None and any(one.takes_items and not one.items for one in lanes):
-            self._recall()
+        if self.ledger.peek() is None:
+            if any(lane.takes_items and not lane.items for lane in lanes):
+                self._recall()
+            elif (task := self._find_waiting()) is not None:
+                self._open_lanes(task)
 
     def _assign(self) -> None:
         feeds: dict[_OpenLane, list[LaneItem]] = {}
@@ -172,6 +180,13 @@ class LaneScheduler(LoopScheduler):
     def _count_ahead(self, lane: _OpenLane) -> int:
         return int(lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * self.round_trip_s))
 
+    def _find_waiting(self) -> MapTask | None:
+        """Return an item that would begin sooner if there was a further lane."""
+        if (task := self.ledger.peek()) is not None or self._limits.concurrency:
+            return task
+        queues = (islice(lane.items.values(), 1, None) for lane in self._lanes.values())
+        return next(filter(self.ledger.is_open, chain.from_iterable(queues)), None)
+
     def _count_missing_lanes(self, task: MapTask) -> int:
         free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
         items: float = len(self.ledger)
@@ -204,7 +219,7 @@ class LaneScheduler(LoopScheduler):
     def _on_status(self, lane: _OpenLane, status: CallStatus) -> None:
         id_, total = lane.attempt.id, None
         self._count_calls(lane, status.started, status.retried)
-        lane.status = replace(status, started=lane.status.started, retried=lane.status.retried)
+        lane.status = status
         if self._budget is not None:
             self._reserve()
             total = self._budget.note(id_, status, is_current=self._shares.is_current(id_, status))
@@ -212,14 +227,13 @@ class LaneScheduler(LoopScheduler):
             self._allow(lane, allowance)
 
     def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
-        known = lane.status
-        started, retried = max(started, known.started), max(retried, known.retried)
-        self.figures.calls_started += started - known.started
-        self.figures.calls_retried += retried - known.retried
-        lane.status = replace(known, started=started, retried=retried)
+        started, retried = max(started, lane.started), max(retried, lane.retried)
+        self.figures.calls_started += started - lane.started
+        self.figures.calls_retried += retried - lane.retried
+        lane.started, lane.retried = started, retried
 
     def _rebalance(self) -> None:
-        task = self.ledger.peek()
+        task = self._find_waiting()
         missing = 0 if task is None else self._count_missing_lanes(task)
         for id_, allowance in self._shares.rebalance(missing, self._now_s()):
             self._allow(self._lanes[id_], allowance)
@@ -239,6 +253,8 @@ class LaneScheduler(LoopScheduler):
         lane.takes_items = not news.is_closing
         lane.answered += len(news.answers)
         self.ledger.count(news.tally)
+        self.figures.add_lane_time(news.counts)
+        self._count_calls(lane, news.counts.calls_started, news.counts.calls_retried)
         for number in news.given_back:
             self.ledger.put_back(lane.items.pop(number))
         for answer in news.answers:
@@ -252,6 +268,8 @@ class LaneScheduler(LoopScheduler):
 
     def _complete(self, task: MapTask, output: MapOutput) -> None:
         self._crashes.pop(task.index, None)
+        self.figures.count_attempt(has_failed=False)
+        self.figures.add(output.counts)
         self.ledger.complete(task, output)
         if output.streak is None:
             self._streak = FailureStreak() if self._streak.failures else self._streak
@@ -272,6 +290,7 @@ class LaneScheduler(LoopScheduler):
 
     def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
         id_ = AttemptId(self._terms.job_id, "map", task.index, len(task.endings))
+        self.figures.count_attempt(has_failed=True)
         if (failure := self._judge(Attempt(id_, task, node, self._now_s()), failed)) is None:
             self.ledger.put_back(task)
         else:
@@ -283,7 +302,6 @@ class LaneScheduler(LoopScheduler):
         if isinstance(outcome, MapOutput):
             started = outcome.counts.calls_started
             self._count_calls(lane, started, outcome.counts.calls_retried)
-            self.figures.add(outcome.counts)
         if self._budget is not None and started is not None:
             self._budget.settle(lane.attempt.id, started)
         tasks = self._close(lane, "failed" if isinstance(outcome, Failed) else "map", may_run=False)
@@ -296,6 +314,7 @@ class LaneScheduler(LoopScheduler):
         """Count the failure of a lane against items. One that is judged is taken from ``tasks``."""
         if tasks and not lane.is_careful and outcome.failure.kind in _UNTRACED:
             self._crashes.update(task.index for task in tasks)
+            self.figures.count_attempt(has_failed=True)
         elif tasks:
             self._on_failure(lane.attempt.node, tasks.pop(0), outcome)
         elif (first := self.ledger.peek()) is not None:  # such as if the functions do not load

@@ -145,7 +145,8 @@ class LoopLedger:
             self.tally.add("map", place, tally)
 
     def fail(self, failure: Failure, place: TaskPlace = (0, 0)) -> None:
-        """Give up the tasks from this place on, unless an earlier one has failed."""
-        if self._failure is None or place < self._failure[0]:
+        """Give up the tasks from this place on, unless an earlier one has failed, or the loop's
+        failure is final already."""
+        if self._failure is None or (self._open and place < self._failure[0]):
             self._failure = place, failure
             self._open = {known: task for known, task in self._open.items() if known < place}

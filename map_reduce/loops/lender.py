@@ -96,6 +96,7 @@ class _LentLoop:
         self.heard_s = time.monotonic()
         self.ordering = threading.Lock()  # held while orders are carried out
         self.ordered = 0
+        self.refusal: No | None = None  # the answer to all requests, once an order has failed
         self.attempts: dict[AttemptId, LaneLink | None] = {}
         self.files: dict[str, Path] = {}
         self.received = 0
@@ -143,17 +144,23 @@ class Lender:
             self._over[job_id] = LoopOver(reason)
             if len(self._over) > LOOPS_MAX:
                 self._over.popitem(last=False)
+        self._forget(loop, reason, tells_others)
+
+    def _forget(self, loop: _LentLoop, reason: str, tells_others: bool) -> None:
         self._clear(loop)
-        if (job := self.board.end(job_id, reason)) is not None:
+        if (job := self.board.end(loop.job_id, reason)) is not None:
             self._hooks.loop_ended(job, tells_others)
 
     def forget_silent(self) -> None:
-        """End the loops whose scripts have not been heard for as long as these wait for nodes."""
+        """Forget the loops whose scripts have not been heard for as long as these wait for nodes.
+        A script whose machine has slept can return with a new link."""
+        since_s = time.monotonic() - CUT_OFF_S_MAX
         with self._lock:
-            loops = [*self._loops.values()]
-        for loop in loops:
-            if time.monotonic() - loop.heard_s > CUT_OFF_S_MAX:
-                self.end(loop.job_id, "its script has not been heard for too long")
+            silent = [loop for loop in self._loops.values() if loop.heard_s < since_s]
+            for loop in silent:
+                del self._loops[loop.job_id]
+        for loop in silent:
+            self._forget(loop, "its script has not been heard for too long", False)
 
     def _find(self, job_id: str, link: int, ordered: int) -> _LentLoop | Message:
         """Return the state of a link that has had so many orders, or else the reply to it."""
@@ -163,7 +170,7 @@ class Lender:
                 return self._over[job_id]
             if known is not None and known.link == link and known.ordered >= ordered:
                 known.heard_s = time.monotonic()
-                return known
+                return known.refusal or known
             if ordered or (known is not None and known.link > link):
                 return NoJob(job_id)
             if known is None and len(self._loops) >= LOOPS_MAX:
@@ -172,7 +179,8 @@ class Lender:
             loop.ordering.acquire()  # the pool must have stopped the earlier link's attempts first
         try:
             if known is not None:
-                self._clear(known)
+                with known.ordering:
+                    self._clear(known)
         finally:
             loop.ordering.release()
         return loop
@@ -194,15 +202,18 @@ class Lender:
         if isinstance(loop, Message):
             return loop
         with loop.ordering:
+            if not self._is_current(loop):
+                return self._over.get(loop.job_id) or NoJob(loop.job_id)
             try:
-                if message.number == loop.ordered:
+                if message.number == loop.ordered and loop.refusal is None:
                     self._carry_out_all(loop, message.orders)
                     loop.ordered += 1
             except (MapReduceError, OSError, KeyError) as error:
+                loop.refusal = No(f"the orders of the loop were not carried out: {error}")
+            if loop.refusal is not None or loop.job_id not in self._loops:  # or it has ended
                 self._clear(loop)
-                return No(f"the orders of the loop were not carried out: {error}")
-            if not self._is_current(loop) and loop.job_id not in self._loops:
-                self._clear(loop)  # it has ended meanwhile
+        if loop.refusal is not None:
+            return self._over.get(loop.job_id) or loop.refusal
         return LoopRoom(self._pool.slots, self._gpus)
 
     def _carry_out_all(self, loop: _LentLoop, orders: Sequence[LoopOrder]) -> None:

@@ -148,6 +148,11 @@ class LoopScheduler:
         orders, self._orders = self._orders, []
         return orders
 
+    def finish(self, *, is_done: bool) -> None:
+        """Note the end of the loop, which also ends its attempts."""
+        for attempt in reversed([*self.attempts.values()]):  # so that none gets a slot
+            self._end(attempt, "map" if is_done else "stopped")
+
     def _assign(self) -> None:
         """Give waiting tasks to workers."""
         raise NotImplementedError
@@ -191,8 +196,8 @@ class LoopScheduler:
         """Forget an attempt. ``kind``: for its bar in the timeline; "" if it has not run."""
         node, now_s = attempt.node, self._now_s()
         del self.attempts[attempt.id], node.attempts[attempt.id]
-        if kind:
-            self.figures.note_attempt(attempt, kind, now_s)
+        if kind and not attempt.waits:
+            self.figures.timeline.ended(attempt, kind, now_s)
         if (successor := node.next_to_run()) is not None:
             successor.slot = node.free_slot()
             successor.waits, successor.since_s = False, now_s

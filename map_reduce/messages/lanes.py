@@ -8,7 +8,7 @@ import msgspec
 from map_reduce.messages.base import Count
 from map_reduce.messages.splits import BlockItems, InlineItems
 from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import AttemptId, Failed, MapOutput
+from map_reduce.messages.work import AttemptId, Counts, Failed, MapOutput
 
 
 class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,6 +40,8 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
         given_back: the numbers of items that it will not call.
         tally: the counters and warnings of these answers.
         is_closing: whether it takes no further items.
+        counts: the time since its previous message, and all its calls so far. A loop can end before
+            its lanes do.
     """
 
     lane: AttemptId
@@ -47,3 +49,4 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
     given_back: tuple[Count, ...] = ()
     tally: Tally = Tally()
     is_closing: bool = False
+    counts: Counts = Counts()

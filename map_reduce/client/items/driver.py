@@ -121,7 +121,7 @@ class LoopDriver:
     def note_news(self, link: NodeLink, news: list[NewsItem]) -> None:
         self.call_soon(partial(self._on_news, link, news))
 
-    def note_end(self, link: NodeLink, error: ClusterError) -> None:
+    def note_end(self, link: NodeLink, error: Exception) -> None:
         self.call_soon(partial(self._on_end, link, error))
 
     def _run(self) -> None:
@@ -227,17 +227,17 @@ class LoopDriver:
             self._session.rooms[link.member] = room
             self._scheduler.note_room(link.member, room)
             times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
-            self._scheduler.round_trip_s = times[len(times) // 2]
+            self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
 
     def _on_news(self, link: NodeLink, news: list[NewsItem]) -> None:
         if self._links.get(link.member) is link:
             for item in news:
                 self._scheduler.note_news(link.member, item)
 
-    def _on_end(self, link: NodeLink, error: ClusterError) -> None:
+    def _on_end(self, link: NodeLink, error: Exception) -> None:
         if isinstance(error, LoopIsOver):
             self._give_up(JobCancelledError(str(error)))
-        elif self._session.is_embedded:
+        elif self._session.is_embedded or not isinstance(error, ClusterError):
             self._give_up(error)
         elif self._links.get(link.member) is link:
             self._lose(link, str(error))
@@ -279,6 +279,7 @@ class LoopDriver:
         self.is_closing = True
         if self._watch is not None:
             self._watch.close()
+        self._scheduler.finish(is_done=self._ending == ("done", None))
         job = self._show(*self._ending)
         for link in self._links.values():
             link.close(ends_loop=True)

@@ -65,7 +65,7 @@ class LinkListener(Protocol):
 
     def note_news(self, link: NodeLink, news: list[NewsItem]) -> None: ...
 
-    def note_end(self, link: NodeLink, error: ClusterError) -> None:
+    def note_end(self, link: NodeLink, error: Exception) -> None:
         """The link is of no more use."""
 
     def call_soon(self, action: Callable[[], None]) -> None:
@@ -263,7 +263,7 @@ class RemoteLink(NodeLink):
     def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except ClusterError as error:
+        except Exception as error:  # noqa: BLE001  the loop must not wait for a thread that is gone
             self._listener.note_end(self, error)
 
     def _send(self, message: Message) -> Message:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -181,11 +181,12 @@ class _Lane:
         self._answerer = answerer
         self._thread_counters = counters  # of threads that the calls have started
         self._items: dict[RecordCall, FedItem] = {}  # without an answer
-        self._unprinted: deque[RecordCall] = deque()  # in the order in which they came
+        self._unprinted: OrderedDict[RecordCall, None] = OrderedDict()  # as they came
         self._is_closing = False
         self._answers: list[ItemAnswer] = []
         self._given_back: list[int] = []
         self._counters: Counter[str] = Counter()
+        self._told_cpu_s, self._told_s = time.process_time(), time.monotonic()
 
     def serve(self, send: Callable[[LaneAnswers], None]) -> None:
         send(LaneAnswers(self._id))
@@ -234,7 +235,7 @@ class _Lane:
                 self._add_answer(fed, self._answerer.describe_unreadable(fed, error))
             else:
                 self._items[call] = fed
-                self._unprinted.append(call)
+                self._unprinted[call] = None
                 self._caller.queue.append(call)
         get_event_loop().call_soon_threadsafe(self._caller.wake)
 
@@ -251,7 +252,9 @@ class _Lane:
     def _give_back(self) -> None:
         with suppress(IndexError):
             while True:
-                self._given_back.append(self._items.pop(self._caller.queue.pop()).number)
+                call = self._caller.queue.pop()
+                self._given_back.append(self._items.pop(call).number)
+                del self._unprinted[call]
 
     def _answer(self, call: RecordCall) -> None:
         fed = self._items.pop(call)
@@ -259,6 +262,8 @@ class _Lane:
         if isinstance(outcome, MapOutput) and not outcome.tally.left_out and call.counters:
             self._counters.update(call.counters)
         call.item = call.result = call.error = None
+        if not call.printed:  # or all calls would pile up behind one that hangs
+            del self._unprinted[call]
         if self._tracker.note is not None:
             self._tracker.note("", -1, "", "")
         self._add_answer(fed, outcome)
@@ -268,8 +273,8 @@ class _Lane:
         self._is_closing |= isinstance(outcome, Failed)
 
     def _take_news(self) -> LaneAnswers:
-        while self._unprinted and self._unprinted[0] not in self._items:
-            write_printed(self._unprinted.popleft().printed)
+        while self._unprinted and next(iter(self._unprinted)) not in self._items:
+            write_printed(self._unprinted.popitem(last=False)[0].printed)
         for watch in PROCESS.draw_watches:
             watch()
         while self._thread_counters:
@@ -277,4 +282,15 @@ class _Lane:
         tally = Tally(tuple(sorted(self._counters.items())), warnings=warnings_so_far())
         news = tuple(self._answers), tuple(self._given_back)
         self._answers, self._given_back, self._counters = [], [], Counter()
-        return LaneAnswers(self._id, *news, tally, self._is_closing)
+        return LaneAnswers(self._id, *news, tally, self._is_closing, self._take_counts())
+
+    def _take_counts(self) -> Counts:
+        status, cpu_s, now_s = self._caller.status(), time.process_time(), time.monotonic()
+        counts = Counts(
+            user_s=cpu_s - self._told_cpu_s,
+            wall_s=now_s - self._told_s,
+            calls_started=status.started,
+            calls_retried=status.retried,
+        )
+        self._told_cpu_s, self._told_s = cpu_s, now_s
+        return counts

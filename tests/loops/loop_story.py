@@ -1,0 +1,67 @@
+"""Plays the driver and the nodes for a scheduler of a loop, one message at a time."""
+
+import math
+
+from map_reduce.loops.batches import BatchScheduler
+from map_reduce.loops.lanes import LaneScheduler
+from map_reduce.loops.ledger import LoopBatch
+from map_reduce.loops.scheduler import LoopTerms
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.loops import LoopRoom
+from map_reduce.messages.splits import InlineItems
+from map_reduce.messages.tally import BadRecord, Suspect
+from map_reduce.messages.work import Failed, Failure, Functions, TaskRules
+
+A, B, C = (Member(Address("127.0.0.1", port), 0) for port in (1, 2, 3))
+
+
+class LoopStory:
+    """``slots``: of each node. ``orders`` has all that were given so far, with their nodes."""
+
+    def __init__(self, slots, limits=None, *, lease_s=math.inf, length=None, **rules):
+        self.now_s, self.items, self.orders = 0.0, 0, []
+        terms = LoopTerms("loop", TaskRules(**rules), 4, lease_s, length)
+        if limits is None:
+            self.scheduler = BatchScheduler(terms, lambda: self.now_s)
+        else:
+            self.scheduler = LaneScheduler(terms, limits, lambda: self.now_s)
+        self.ledger = self.scheduler.ledger
+        for member, count in slots.items():
+            self.scheduler.note_room(member, LoopRoom(count))
+
+    def act(self):
+        """Return the new orders."""
+        orders = self.scheduler.take_orders()
+        self.orders += orders
+        return orders
+
+    def add(self, *sizes):
+        for size in sizes:
+            split = InlineItems(b"", size, self.items, False)
+            self.scheduler.add(LoopBatch(split, Functions(b"", None, b"")))
+            self.items += size
+        return self.act()
+
+    def hear(self, member, news):
+        self.scheduler.note_news(member, news)
+        return self.act()
+
+    def lose(self, member):
+        self.scheduler.lose(member, "it is silent")
+        return self.act()
+
+    def tick(self, seconds):
+        self.now_s += seconds
+        self.scheduler.tick()
+        return self.act()
+
+    @property
+    def answered(self):
+        """The items that have outcomes, as often as they have one."""
+        return sorted(n for one in self.ledger.outcomes for n in range(one.first, one.end))
+
+
+def failed_at(number, kind="MapError", *, record=0, retry=True, sure=False, is_local=False):
+    suspect = Suspect("map", number, BadRecord(f"item {number}", "", kind), kind, sure)
+    failure = Failure(kind, f"at item {number}")
+    return Failed(failure, retry, suspect=suspect, is_local=is_local, record=record)

@@ -1,0 +1,203 @@
+"""Stories of the scheduler for loops without limits for calls."""
+
+import pytest
+from loop_story import A, B, C, LoopStory, failed_at
+
+from map_reduce.loops.scheduler import LOSSES_MAX
+from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopRoom
+from map_reduce.messages.orders import StopAttempt
+from map_reduce.messages.tally import COUNTERS_MAX, Tally
+from map_reduce.messages.timeouts import NO_NODE_S_MAX
+from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, Rest, StartAttempt
+
+DONE = MapOutput("", (), Counts())
+
+
+def items_of(order):
+    work = order.work
+    first = work.split.first_index
+    return range(first + work.first, first + (work.last or work.split.count))
+
+
+def started(orders):
+    return [(node, items_of(order)) for node, order in orders if isinstance(order, StartAttempt)]
+
+
+def stopped(orders):
+    """Return the batches whose attempts are to stop, and whether only if these wait."""
+    stops = (order for _, order in orders if isinstance(order, StopAttempt))
+    return [(order.attempt.task, order.if_waiting) for order in stops]
+
+
+def latest(story, item, node=None):
+    """Return the node and the order of the latest attempt that begins with this item."""
+    return next(
+        (member, order)
+        for member, order in reversed(story.orders)
+        if isinstance(order, StartAttempt) and items_of(order)[0] == item and node in (None, member)
+    )
+
+
+def end(story, item, outcome=DONE, node=None):
+    member, order = latest(story, item, node)
+    return story.hear(member, BatchEnded(order.attempt, outcome))
+
+
+def withdraw(story, item):
+    member, order = latest(story, item)
+    return story.hear(member, BatchWithdrawn(order.attempt))
+
+
+def test_nodes_get_batches_by_their_slots_and_the_rest_waits():
+    story = LoopStory({A: 1, B: 2})
+    nodes = [node for node, _ in started(story.add(*[1] * 14))]
+    assert (nodes[:3], nodes.count(A), nodes.count(B)) == ([A, B, B], 4, 8)
+    assert started(end(story, 1)) == [(B, range(12, 13))]
+    assert story.answered == [1]
+
+
+def test_later_batches_are_withdrawn_for_an_earlier_one():
+    story = LoopStory({A: 1, B: 1})
+    story.add(*[1] * 8)
+    assert stopped(story.lose(A)) == [(1, True), (3, True), (5, True), (7, True)]
+    assert started(withdraw(story, 3)) == [(B, range(1))]
+    assert started(withdraw(story, 5)) == [(B, range(2, 3))]
+
+
+def test_a_waiting_batch_moves_to_a_node_that_joins():
+    story = LoopStory({A: 1})
+    story.add(1, 1, 1)
+    story.scheduler.note_room(B, LoopRoom(1))
+    assert stopped(story.act()) == [(2, True)]
+    assert story.act() == []
+    assert started(withdraw(story, 2)) == [(B, range(2, 3))]
+
+
+def test_a_batch_that_is_withdrawn_too_late_counts_once():
+    story = LoopStory({A: 1})
+    story.add(1, 1)
+    story.scheduler.note_room(B, LoopRoom(1))
+    assert stopped(story.act()) == [(1, True)]
+    assert end(story, 0) + end(story, 1) == []
+    assert story.answered == [0, 1]
+
+
+def test_slow_items_that_are_given_back_are_cut_by_their_pace():
+    story = LoopStory({A: 1, B: 1})
+    story.add(5)
+    rest = Rest(2, 0, 0, 1.0, 0.0)
+    orders = story.hear(A, BatchShortened(latest(story, 0)[1].attempt, rest))
+    assert [items for _, items in started(orders)] == [range(2, 3), range(3, 4), range(4, 5)]
+    end(story, 0, MapOutput("", (), Counts(), rest=rest))
+    assert story.answered == [0, 1]
+    for item in (2, 3, 4):
+        end(story, item)
+    assert (story.answered, story.ledger.batches) == ([*range(5)], {})
+
+
+def test_an_error_is_confirmed_elsewhere_and_waits_for_the_items_before_it():
+    story = LoopStory({A: 1, B: 1, C: 1})
+    story.add(2, 10, 2)
+    error = failed_at(7, record=5)
+    [(node, again)] = (order for order in end(story, 2, error) if type(order[1]) is StartAttempt)
+    assert node != B
+    assert again.careful
+    orders = end(story, 2, error)
+    assert [items for _, items in started(orders)] == [range(2, 7)]
+    assert (2, False) in stopped(orders)
+    assert started(story.add(1)) == []
+    end(story, 2)
+    assert story.ledger.failure is None
+    end(story, 0)
+    assert "at item 7" in story.ledger.failure.message
+    assert story.answered == [*range(7)]
+
+
+def test_the_error_of_an_earlier_item_replaces_that_of_a_later_one():
+    story = LoopStory({A: 2})
+    story.add(1, 1)
+    for item in (1, 0):
+        end(story, item, failed_at(item, retry=False))
+    assert story.ledger.failure.message == "at item 0"
+
+
+@pytest.mark.parametrize("bad", [0, 5, 15])
+def test_a_result_that_cannot_be_pickled_is_found_by_bisecting(bad):
+    story = LoopStory({A: 4})
+    story.add(16)
+    for _, order in story.orders:
+        if isinstance(order, StartAttempt):
+            items = items_of(order)
+            failed = Failed(Failure("BadPairError", f"{items}"), False, record=items[-1])
+            story.hear(A, BatchEnded(order.attempt, failed if bad in items else DONE))
+    assert story.ledger.failure.message == f"{range(bad, bad + 1)}"
+    assert [item for item in story.answered if item <= bad] == [*range(bad)]
+
+
+@pytest.mark.parametrize("winner", [A, B], ids=["first", "backup"])
+def test_the_first_outcome_of_a_slow_batch_and_its_backup_counts(winner):
+    story = LoopStory({A: 1, B: 1}, backups=True)
+    story.add(1, 1)
+    end(story, 1)
+    assert story.tick(0.5) == []
+    assert started(story.tick(1)) == [(B, range(1))]
+    [(loser, _)] = end(story, 0, node=winner)
+    end(story, 0, node=loser)
+    assert story.answered == [0, 1]
+
+
+def test_no_call_is_made_twice_unless_the_loop_asks_for_backups():
+    story = LoopStory({A: 1, B: 1})
+    story.add(1, 1)
+    end(story, 1)
+    assert story.tick(100) == []
+
+
+def test_a_batch_that_is_lost_again_and_again_fails_the_loop():
+    story = LoopStory({})
+    story.add(1)
+    for _ in range(LOSSES_MAX + 1):
+        assert story.ledger.failure is None
+        story.scheduler.note_room(A, LoopRoom(1))
+        assert started(story.act()) == [(A, range(1))]
+        story.lose(A)
+    assert "it is silent" in story.ledger.failure.message
+
+
+def test_too_many_counters_stop_the_batches_that_still_run():
+    story = LoopStory({A: 2})
+    story.add(1, 1)
+    counters = tuple((str(number), 1) for number in range(COUNTERS_MAX + 1))
+    orders = end(story, 0, MapOutput("", (), Counts(), Tally(counters)))
+    end(story, 1)
+    assert stopped(orders) == [(1, False)]
+    assert story.ledger.failure.kind == "CounterError"
+
+
+def test_the_options_limit_the_slots_of_a_node():
+    story = LoopStory({A: 8, B: 8}, workers_per_node=3, gpus_per_worker=2, avoided_nodes=(C,))
+    for member, gpus in ((A, 5), (B, 16), (C, 16)):
+        story.scheduler.note_room(member, LoopRoom(8, gpus))
+    assert {member: node.slots for member, node in story.scheduler.nodes.items()} == {A: 2, B: 3}
+
+
+def test_a_loop_fails_for_gpus_only_when_all_nodes_have_answered():
+    story = LoopStory({A: 2}, gpus_per_worker=1)
+    story.add(1)
+    story.scheduler.note_members([A, B])
+    assert story.ledger.failure is None
+    story.scheduler.note_room(B, LoopRoom(2))
+    story.scheduler.note_members([A, B])
+    assert "GPU" in story.ledger.failure.message
+
+
+@pytest.mark.parametrize("cause", ["no node", "package", "it is silent"])
+def test_a_loop_that_no_node_runs_fails_after_a_while_and_says_why(cause):
+    story = LoopStory({A: int(cause != "no node")}, avoided_nodes=(A,) * (cause == "package"))
+    if cause == "it is silent":
+        story.lose(A)
+    story.add(1)
+    for story.now_s in (0, NO_NODE_S_MAX, NO_NODE_S_MAX + 1):
+        assert story.ledger.failure is None
+        story.scheduler.note_members([A])
+    assert cause in story.ledger.failure.message

@@ -1,0 +1,201 @@
+"""Stories of the scheduler for loops with limits for calls."""
+
+import pytest
+from loop_story import A, B, LoopStory, failed_at
+
+from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
+from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers
+from map_reduce.messages.loops import BatchEnded, LaneStatus
+from map_reduce.messages.orders import AllowCalls
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
+
+DONE = MapOutput("", (), Counts())
+CRASH = Failed(Failure("WorkerDiedError", "the worker process ended"), True)
+
+
+class Lane:
+    """What a worker gets and sends."""
+
+    def __init__(self, story, node, order):
+        self.story, self.node, self.order, self.id = story, node, order, order.attempt
+
+    @property
+    def allowance(self):
+        orders = (order for _, order in self.story.orders if isinstance(order, AllowCalls))
+        later = [order.allowance for order in orders if order.attempt == self.id]
+        return [self.order.work.calls.allowance, *later][-1]
+
+    @property
+    def feeds(self):
+        return [o for _, o in self.story.orders if isinstance(o, FeedLane) and o.lane == self.id]
+
+    @property
+    def fed(self):
+        return [item.split.first_index for feed in self.feeds for item in feed.items]
+
+    def say(self, **news):
+        return self.story.hear(self.node, LaneAnswers(self.id, **news))
+
+    begin = say
+
+    def answer(self, number, outcome=DONE):
+        is_closing = isinstance(outcome, Failed)
+        return self.say(answers=(ItemAnswer(number, outcome),), is_closing=is_closing)
+
+    def report(self, **numbers):
+        self.story.hear(self.node, LaneStatus(self.id, CallStatus(self.allowance, **numbers)))
+
+    def end(self, outcome=DONE):
+        return self.story.hear(self.node, BatchEnded(self.id, outcome))
+
+
+def lanes_of(story):
+    return [Lane(story, *pair) for pair in story.orders if isinstance(pair[1], StartAttempt)]
+
+
+def begin(slots, items, *limits, calls_max=None, **terms):
+    """Return a story with these items, and its lanes, which have begun."""
+    story = LoopStory(slots, CallLimits(*limits, calls_max=calls_max), **terms)
+    story.add(*[1] * items)
+    for lane in lanes_of(story):
+        lane.begin()
+    return story, *lanes_of(story)
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "length", "calls"),
+    [(7, None, [2, 2, 3]), (2, None, [1, 1]), (7, 1, [7]), (0, None, [1, 1, 1])],
+)
+def test_the_first_lanes_share_the_limits(concurrency, length, calls):
+    _, *lanes = begin({A: 2, B: 1}, 1, concurrency, 6.0, length=length)
+    assert [lane.allowance.calls for lane in lanes] == calls
+    assert sum(lane.allowance.rate_per_s for lane in lanes) == pytest.approx(6)
+
+
+def test_a_lane_gets_items_when_it_has_begun_and_another_for_each_answer():
+    story = LoopStory({A: 1}, CallLimits(2))
+    story.add(*[1] * 9)
+    [lane] = lanes_of(story)
+    assert lane.fed == []
+    lane.begin()
+    assert lane.fed == [0, 1, 2, 3]
+    lane.answer(1)
+    assert (lane.fed[4:], story.answered) == ([4], [1])
+
+
+def test_a_share_moves_only_when_its_lane_has_confirmed_the_smaller_one():
+    story, busy, quiet = begin({A: 2}, 10, 8)
+    busy.report(admitted=4, wanted=8, started=4)
+    quiet.report(admitted=1, wanted=1, started=1)
+    assert (busy.allowance.calls, quiet.allowance.calls) == (4, 1)
+    quiet.report(admitted=1, wanted=1, started=1)
+    assert busy.allowance.calls == 7
+    assert story.scheduler.calls.started == 5
+
+
+def test_items_behind_a_slow_call_are_recalled_for_an_idle_lane():
+    story, first, second = begin({A: 2}, 2)
+    assert (first.fed, second.fed) == ([0, 1], [])
+    story.tick(0.1)
+    assert first.feeds[-1].recalls
+    first.say(given_back=(1,))
+    assert second.fed == [1]
+
+
+def test_a_lane_is_opened_for_an_item_behind_a_slow_call():
+    story, first, second = begin({A: 2}, 1)
+    second.end()
+    story.add(1)
+    assert first.fed == [0, 1]
+    story.tick(0.1)
+    _, _, third = lanes_of(story)
+    third.begin()
+    story.tick(0.1)
+    first.say(given_back=(1,))
+    assert third.fed == [1]
+
+
+def test_the_items_of_a_preempted_lane_go_to_its_successor():
+    story, lane = begin({A: 1}, 3, 1)
+    lane.say(given_back=(1,), is_closing=True)
+    lane.say(answers=(ItemAnswer(0, DONE),), is_closing=True)
+    lane.end()
+    successor = lanes_of(story)[1]
+    successor.begin()
+    assert (lane.fed, successor.fed) == ([0, 1], [1, 2])
+
+
+def test_the_share_of_a_lost_node_is_free_only_after_its_lease():
+    story, lost = begin({A: 1, B: 1}, 2, 1, lease_s=5.0)
+    assert story.lose(lost.node) + story.tick(5.5) == []
+    story.tick(1)
+    successor = lanes_of(story)[1]
+    successor.begin()
+    assert (successor.node, successor.fed) == (B, [0, 1])
+
+
+def test_an_error_waits_for_the_items_before_it():
+    story, lane = begin({A: 1}, 9, 3)
+    lane.answer(1, failed_at(1, retry=False))
+    assert story.ledger.failure is None
+    lane.say(answers=(ItemAnswer(2, DONE), ItemAnswer(0, DONE)), is_closing=True)
+    assert (story.ledger.failure.message, story.answered) == ("at item 1", [0])
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_a_careful_lane_finds_the_item_that_crashes(skips):
+    story, lane = begin({A: 1}, 2, 2, skips=skips)
+    for _ in range(2):
+        assert (lane.order.careful, lane.fed) == (False, [0, 1])
+        lane.end(CRASH)
+        (lane := lanes_of(story)[-1]).begin()
+    assert (lane.order.careful, lane.fed) == (True, [0])
+    lane.answer(0)
+    crash = failed_at(1, "WorkerDiedError", sure=True, is_local=skips)
+    lane.end(crash)
+    if skips:
+        assert (story.ledger.outcomes[1].left_out, story.ledger.failure) == ((1,), None)
+    else:
+        (lane := lanes_of(story)[-1]).begin()
+        lane.end(crash)
+        assert "at item 1" in story.ledger.failure.message
+        assert story.answered == [0]
+
+
+def test_functions_that_do_not_load_fail_the_loop():
+    story = LoopStory({A: 1}, CallLimits(2))
+    story.add(1, 1)
+    lanes_of(story)[0].end(Failed(Failure("FunctionError", "it does not load"), False))
+    assert story.ledger.failure.message == "it does not load"
+
+
+def test_an_outage_stops_the_loop_unless_a_call_succeeds_in_between():
+    story, lane = begin({A: 1}, 3 * OUTAGE_RECORDS, 2, skips=True)
+    for number in range(2 * OUTAGE_RECORDS):
+        assert story.ledger.failure is None
+        streak = FailureStreak(0, 1, 1, "HTTP 503")
+        bad = MapOutput("", (), Counts(), Tally(left_out=(number,)), streak=streak)
+        lane.answer(number, DONE if number == OUTAGE_RECORDS - 1 else bad)
+    assert "HTTP 503" in story.ledger.failure.message
+
+
+def test_calls_that_a_lane_has_not_made_go_to_another_before_the_loop_fails():
+    story, first, second = begin({A: 2}, 9, 2, calls_max=4)
+    assert (first.allowance.total, second.allowance.total) == (2, 2)
+    first.report(admitted=1, waiting=1, wanted=2, started=2)
+    second.end(MapOutput("", (), Counts(calls_started=1)))
+    story.tick(0.1)
+    lanes_of(story)[2].report()  # it waits for a slot, and gives its call back
+    story.tick(0.1)
+    assert (first.allowance.total, story.ledger.failure) == (3, None)
+    first.report(admitted=1, waiting=1, wanted=2, started=3)
+    assert story.ledger.failure.kind == "CallLimitError"
+
+
+def test_the_limit_on_calls_does_not_replace_the_error_of_an_item():
+    story, lane = begin({A: 1}, 4, 3, calls_max=2)
+    lane.answer(0)
+    story.scheduler.note_news(A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),)))
+    lane.report(admitted=1, waiting=1, wanted=1, started=2)
+    assert story.ledger.failure.message == "at item 1"

@@ -1,0 +1,274 @@
+"""A node's lender, with a pool that runs nothing."""
+
+import threading
+
+import pytest
+from msgspec.structs import replace
+
+from map_reduce.client.items.needs import CodeBytes, ItemNeeds
+from map_reduce.client.items.state import LoopIdentity, describe_loop
+from map_reduce.loops import lender as lender_module
+from map_reduce.loops.batches import BatchScheduler
+from map_reduce.loops.lender import Lender, LenderHooks
+from map_reduce.loops.scheduler import NO_MASTER, LoopTerms
+from map_reduce.messages.base import No
+from map_reduce.messages.calls import Allowance, CallLimits, CallWork
+from map_reduce.messages.jobs import NoJob
+from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, LaneItem
+from map_reduce.messages.loops import (
+    BatchEnded,
+    BatchWithdrawn,
+    DropData,
+    EndLoop,
+    GetLoopData,
+    GetLoopNews,
+    LoopOver,
+    LoopRoom,
+    OrderLoop,
+    PutData,
+)
+from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.splits import BlockRef, InlineItems
+from map_reduce.messages.work import (
+    AttemptId,
+    CheckWork,
+    Counts,
+    KeptOutput,
+    LaneWork,
+    MapOutput,
+    MapWork,
+    OutputPart,
+    StartAttempt,
+    TaskRules,
+)
+from map_reduce.workers.interface import matches
+
+JOB = "a" * 64
+CODE = CodeBytes(b"code", b"", ())
+PUT_CODE = PutData(CODE.name, CODE.data)
+ITEMS = InlineItems(b"", 1, 0, False)
+BATCH, LANE = MapWork(ITEMS, 1), LaneWork(CallWork(CallLimits(2), Allowance()))
+DONE = MapOutput("", (), Counts())
+LARGE = replace(DONE, kept=KeptOutput(OutputPart(1, b"", BlockRef("", 7, b""))))
+ROOM = LoopRoom(2, 1)
+WAIT_S = 30
+
+
+class FakePool:
+    slots = 2
+
+    def __init__(self):
+        self.tasks = []
+
+    def submit(self, task):
+        self.tasks.append(task)
+
+    def stop(self, *id_):
+        self.tasks = [task for task in self.tasks if not matches(task.order.attempt, *id_)]
+
+    def withdraw(self, attempt):
+        waiting = [task for task in self.tasks[self.slots :] if task.order.attempt == attempt]
+        self.tasks = [task for task in self.tasks if task not in waiting]
+        return bool(waiting)
+
+    def forget_outputs(self, prefixes):
+        pass
+
+
+class FakeNode:
+    def __init__(self, folder):
+        self.folder, self.pool, self.history, self.refusal = folder, FakePool(), [], str
+        hooks = LenderHooks(
+            on_news=lambda job_id: None,
+            refusal=lambda: self.refusal(),
+            wrote=lambda job_id, lines: None,
+            attempt_ended=lambda phase, outcome: None,
+            loop_ended=lambda job, tells_others: self.history.append(job),
+        )
+        self.lender = Lender(self.pool, 1, folder, hooks)
+
+    def ask(self, message):
+        return self.lender.answers()[type(message)](message)
+
+    def order(self, number, *orders, link=1):
+        return self.ask(OrderLoop(JOB, link, number, orders))
+
+    def news(self, received=0, link=1):
+        return self.ask(GetLoopNews(JOB, link, received, 1))
+
+    def write_results(self):
+        (path := self.folder / "output").write_bytes(b"results")
+        return path
+
+    @property
+    def tasks(self):
+        return [task.order.attempt.task for task in self.pool.tasks]
+
+    @property
+    def files(self):
+        return sorted(path.read_bytes() for path in self.folder.iterdir())
+
+
+@pytest.fixture
+def node(tmp_path):
+    return FakeNode(tmp_path)
+
+
+def id_of(task):
+    return AttemptId(JOB, "map", task, 0)
+
+
+def start(task, work=BATCH):
+    functions, _ = ItemNeeds(CODE).refer(JOB)
+    return StartAttempt(id_of(task), 1, NO_MASTER, functions, work, TaskRules(), False)
+
+
+def show(phase):
+    scheduler = BatchScheduler(LoopTerms(JOB, TaskRules(), 1), float)
+    return describe_loop(LoopIdentity(JOB, "map", "", "me", 0.0, 1), scheduler, 1, phase, None)
+
+
+def test_a_repeated_message_is_carried_out_once(node):
+    for number in (0, 0, 1, 0, 1):
+        assert node.order(number, PUT_CODE, start(number)) == ROOM
+    assert (node.tasks, node.files) == ([0, 1], [b"codecode"])
+
+
+def test_a_node_that_lacks_earlier_messages_says_so(node):
+    assert node.order(1, PUT_CODE) == node.news() == NoJob(JOB)
+    node.order(0)
+    assert node.order(2, PUT_CODE) == NoJob(JOB)
+    assert node.files == []
+
+
+def test_news_and_their_results_are_kept_until_they_were_received(node):
+    node.order(0, PUT_CODE, start(0), start(1))
+    assert not node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
+    node.pool.tasks[0].ended(LARGE, node.write_results())
+    node.pool.tasks[1].ended(DONE, None)
+    assert node.lender.has_news(GetLoopNews(JOB, 1, 1, 1))
+    assert node.news() == node.news()
+    large, small = node.news().news
+    assert node.ask(GetLoopData(JOB, large.outcome.kept.part.ref.name, 2, 99)).data == b"sults"
+    assert node.news(1).news == (small,) == (BatchEnded(id_of(1), DONE),)
+    assert node.files == [b"code"]
+
+
+def test_many_news_come_in_several_answers(node, monkeypatch):
+    monkeypatch.setattr(lender_module, "NEWS_BYTES_MAX", 1)
+    node.order(0, PUT_CODE, start(0), start(1))
+    for task in node.pool.tasks:
+        task.ended(DONE, None)
+    assert [node.news(n).news for n in (0, 1)] == [(BatchEnded(id_of(n), DONE),) for n in (0, 1)]
+
+
+def test_only_an_attempt_that_waits_is_withdrawn(node):
+    node.order(0, PUT_CODE, start(0), start(1), start(2))
+    stops = {0: True, 2: True, 1: False, 9: False}
+    node.order(1, *(StopAttempt(id_of(task), 1, if_waiting) for task, if_waiting in stops.items()))
+    assert (node.tasks, node.news().news) == ([0], (BatchWithdrawn(id_of(2)),))
+
+
+def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(node):
+    feed = FeedLane(id_of(0), (LaneItem(ITEMS.in_block(CODE.refer(JOB))),))
+    node.order(0, PUT_CODE, start(0, LANE), AllowCalls(id_of(0), 1, Allowance(5)), feed)
+    [task] = node.pool.tasks
+    [(fed, [path])] = task.calls.feeds
+    assert (fed, path.read_bytes()) == (feed, b"code")
+    task.made_entry("0", node.write_results())
+    task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
+    confirmed, answers = node.news().news
+    assert confirmed.status.allowance.version == 5
+    name = answers.answers[0].outcome.kept.part.ref.name
+    assert node.ask(GetLoopData(JOB, name, 0, 99)).data == b"results"
+    node.news(2)
+    node.order(1, DropData(CODE.name))
+    assert node.files == []
+
+
+def test_a_new_link_replaces_all_of_the_earlier_one(node):
+    node.order(0, PUT_CODE, PutData("old", b"old"), start(0))
+    [old] = node.pool.tasks
+    assert node.order(0, PUT_CODE, start(1), link=2) == ROOM
+    old.ended(LARGE, node.write_results())
+    assert node.order(0, start(2)) == node.order(1, start(2)) == node.news() == NoJob(JOB)
+    assert (node.tasks, node.files, node.news(link=2).news) == ([1], [b"code"], ())
+
+
+def test_orders_that_a_new_link_overtakes_do_not_disturb_it(node):
+    newer = threading.Thread(target=lambda: node.order(0, PUT_CODE, start(1), link=2))
+
+    def overtake():
+        node.refusal = str
+        newer.start()
+        newer.join(0.05)  # the answer must be the same whether or not it waits for the old link
+        return ""
+
+    node.order(0, PUT_CODE)
+    node.refusal = overtake
+    node.order(1, PutData("old", b"old"), start(0))
+    newer.join(WAIT_S)
+    assert (node.tasks, node.files) == ([1], [b"code"])
+
+
+@pytest.mark.parametrize(("told", "noted"), [("done", "done"), ("map", "cancelled")])
+def test_the_end_leaves_only_an_entry_in_the_history(node, told, noted):
+    node.order(0, PUT_CODE, start(0), start(1), show("map"))
+    assert [line.job_id for line in node.lender.board.lines()] == [JOB]
+    node.pool.tasks[0].ended(LARGE, node.write_results())
+    assert node.order(1, show(told), EndLoop()) == ROOM
+    assert isinstance(node.order(0, PUT_CODE, start(2), link=2), LoopOver)
+    assert (node.tasks, node.files, node.lender.board.lines()) == ([], [], ())
+    assert [job.progress.phase for job in node.history] == [noted]
+
+
+def test_the_script_learns_why_its_loop_was_cancelled(node):
+    node.order(0, PUT_CODE, start(0), show("map"))
+    node.lender.end(JOB, "cancelled by Ann")
+    assert node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
+    replies = node.news(), node.order(1, start(1)), node.ask(GetLoopData(JOB, CODE.name, 0, 9))
+    assert {*replies} == {LoopOver("cancelled by Ann")}
+    assert "cancelled by Ann" in node.lender.board.status(JOB, None).failure.message
+
+
+def test_a_loop_that_is_cancelled_amid_its_orders_is_cancelled(node):
+    node.order(0, PUT_CODE)
+    node.refusal = lambda: node.lender.end(JOB, "cancelled by Ann")
+    assert node.order(1, PutData("items", b"items"), start(0)) == LoopOver("cancelled by Ann")
+    assert (node.tasks, node.files) == ([], [])
+
+
+def test_a_silent_script_loses_its_data_but_can_return(node, monkeypatch):
+    node.order(0, PUT_CODE, start(0))
+    node.lender.forget_silent()
+    assert node.tasks == [0]
+    monkeypatch.setattr(lender_module, "CUT_OFF_S_MAX", -1)
+    node.lender.forget_silent()
+    assert (node.tasks, node.files, node.news()) == ([], [], NoJob(JOB))
+    assert node.order(0, PUT_CODE, start(1), link=2) == ROOM
+
+
+BAD_ORDERS = {
+    "another job": replace(start(1), attempt=AttemptId("b" * 64, "map", 1, 0)),
+    "no items": start(1, CheckWork()),
+    "unknown items": start(1, MapWork(ITEMS.in_block(BlockRef("unknown", 1, b"")), 1)),
+    "inline code": replace(start(1), functions=replace(start(1).functions, ref=None)),
+    "unknown data": DropData("unknown"),
+}
+
+
+@pytest.mark.parametrize("order", BAD_ORDERS.values(), ids=BAD_ORDERS)
+def test_a_bad_order_is_refused_and_ends_the_work_of_its_link(node, order):
+    node.order(0, PUT_CODE, start(0))
+    assert isinstance(node.order(1, order), No)
+    assert (node.tasks, node.files) == ([], [])
+
+
+def test_a_refusal_is_repeated_if_its_answer_was_lost(node):
+    node.order(0, PUT_CODE, start(0))
+    node.refusal = lambda: "its disk is full"
+    refusal = node.order(1, PutData("items", b"items"))
+    assert "its disk is full" in str(refusal)
+    node.refusal = str
+    assert node.order(1, PutData("items", b"items")) == node.news() == refusal
+    assert node.order(0, PUT_CODE, link=2) == ROOM
