@@ -1,13 +1,20 @@
-"""What people see of a loop that has not ended."""
+"""What people see of a loop, and what it leaves behind."""
 
+import subprocess
+import sys
+import tempfile
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import pytest
+from waiting import eventually
 
 from map_reduce import Options, ServerInterface, Skip
+from map_reduce.client.dashboard.sources import JobViewCache
+from map_reduce.client.history.sources import ClusterHistory
 from map_reduce.client.progress import format_share_done
-from map_reduce.errors import JobLostError
+from map_reduce.errors import JobCancelledError, JobLostError, MapError
 
 
 def test_a_job_that_takes_more_items_has_no_share_that_is_done(server):
@@ -17,6 +24,67 @@ def test_a_job_that_takes_more_items_has_no_share_that_is_done(server):
     assert job.fraction == 0
     assert format_share_done(job.fraction, job.remaining_s, job.stages) == "open for more items"
     results.close()
+
+
+def test_a_loop_is_a_job_that_the_dashboard_shows_and_that_can_be_cancelled(server, gate):
+    wait = gate.waiter()
+    results = server.map(lambda n: n < 1 or wait(), range(2))
+    next(results)
+    (job,) = eventually(lambda: [job for job in server.jobs() if job.fraction == 0.5])
+    session = server._session
+    view = JobViewCache(session, ClusterHistory(session), job.id, "map-reduce").view()
+    assert (view["id"], view["state"]) == (job.id, "map")
+    server.attach(job.id).cancel()
+    with pytest.raises(JobCancelledError, match="cancelled"):
+        next(results)
+
+
+def test_the_history_says_how_each_loop_has_ended(server):
+    eventually(lambda: not server.jobs())
+    known = {job.id for job in server.history()}
+    list(server.map(abs, [1]))
+    with pytest.raises(MapError):
+        list(server.map(int, ["x"]))
+    next(server.map(str, count()))
+
+    def list_new():
+        return sorted((job.name, job.phase) for job in server.history() if job.id not in known)
+
+    eventually(lambda: len(list_new()) == 3)
+    assert list_new() == [("map(abs)", "done"), ("map(int)", "failed"), ("map(str)", "cancelled")]
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=str)
+def test_a_loop_that_is_left_leaves_no_data_on_its_node(server, limits):
+    def list_files():
+        folder = Path(tempfile.gettempdir())
+        return [
+            *folder.glob("*/fetched/loop-*"),
+            *folder.glob("*/output-*"),
+            *folder.glob("*/entry-*"),
+        ]
+
+    results = server.map(bytes.upper, (b"a" * 300_000 for _ in count()), **limits)
+    next(results)
+    assert list_files()
+    results.close()
+    eventually(lambda: not list_files())
+
+
+@pytest.mark.long
+def test_a_script_that_only_loops_imports_nothing_of_masters_rings_and_blocks():
+    script = (
+        "import sys, map_reduce\n"
+        "server = map_reduce.ServerInterface(slots=1, quiet=True)\n"
+        "with server, server.executor() as pool:\n"
+        "    assert [*server.map(abs, [-1]), *pool.map(abs, [-2])] == [1, 2]\n"
+        "print(*sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    loaded = [name.removeprefix("map_reduce.") for name in done.stdout.decode().split()]
+    assert "loops.batches" in loaded
+    unneeded = "ring.", "blocks.", "jobs.master.", "jobs.scheduling.scheduler"
+    assert {name for name in loaded if name.startswith(unneeded)} <= {"jobs.master.changes"}
 
 
 def test_loops_say_that_their_server_was_closed(gate, capfd):

@@ -12,7 +12,8 @@ from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError, MapError
 
-WAYS = {"limits": {"concurrency": 4}, "cache": {"options": Options(cache=True)}}
+CACHE = Options(cache=True)
+WAYS = {"limits": {"concurrency": 4, "options": CACHE}, "plain": {"options": CACHE}}
 each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
 
 
@@ -33,7 +34,7 @@ def test_an_endless_input_is_read_in_windows(server, way, small_windows):
 def test_a_slow_input_gives_results_before_its_window_is_full(server, monkeypatch):
     monkeypatch.setattr(windows, "READ_S_MAX", 0.0)
     numbers = itertools.count()
-    assert next(server.map(abs, numbers, concurrency=2)) == 0
+    assert next(server.map(abs, numbers, concurrency=2, options=CACHE)) == 0
     assert next(numbers) == 16
 
 
@@ -45,21 +46,21 @@ def test_items_are_numbered_through_all_windows(server, way, small_windows):
     assert got == list(range(30))
 
 
-@pytest.mark.parametrize("cache", [False, True])
-def test_random_numbers_do_not_depend_on_windows(server, cache, small_windows):
+@pytest.mark.parametrize("retry", [None, 2])
+def test_random_numbers_do_not_depend_on_windows(server, retry, small_windows):
     def draw(_):
         return random.random()
 
-    way = {"options": Options(seed=1, cache=cache), "retry": None if cache else 2}
+    way = {"options": Options(seed=1, cache=True), "retry": retry}
     expected = list(server.map(draw, [0] * 40, options=Options(seed=1)))
     assert list(server.map(draw, [0] * 40, **way)) == expected
 
 
 @pytest.mark.parametrize("count", [3, 20])
 def test_an_error_of_the_input_follows_the_results_before_it(server, count, small_windows):
-    got = []
+    got, items = [], (n + 0 // (n - count) for n in range(99))
     with pytest.raises(ZeroDivisionError):
-        got += server.map(abs, (n + 0 // (n - count) for n in range(99)), concurrency=2)
+        got += server.map(abs, items, concurrency=2, options=CACHE)
     assert got == list(range(count))
 
 
@@ -67,7 +68,7 @@ def test_an_error_of_the_input_follows_the_results_before_it(server, count, smal
     ("limit", "fails"), [("skip:3", True), ("skip:4", False), ("skip:10%", False)]
 )
 def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, small_windows):
-    options = Options(on_bad_record=limit)
+    options = Options(on_bad_record=limit, cache=True)
     results = server.map(
         lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options, concurrency=1
     )
@@ -81,7 +82,7 @@ def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, s
 
 
 def test_bad_records_are_added_up_over_more_than_two_windows(server, small_windows):
-    options = Options(on_bad_record="skip:2")
+    options = Options(on_bad_record="skip:2", cache=True)
     results = server.map(lambda n: 1 / (n not in (1, 21, 71)), range(80), options=options, retry=1)
     with pytest.raises(BadRecordsError, match="2 items before item 64"):
         list(results)
@@ -95,7 +96,7 @@ def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
         monotonic = staticmethod(lambda: 0.0)
 
     monkeypatch.setattr(windows, "time", Time)
-    assert len(list(server.map(abs, range(20), rate="500/s"))) == 20
+    assert len(list(server.map(abs, range(20), rate="500/s", options=CACHE))) == 20
     assert pauses == [0, pytest.approx(0.002, abs=1e-6)]
 
 
@@ -109,7 +110,6 @@ def test_results_of_calls_arrive_while_later_calls_run(server, gate):
 
 @each_way
 def test_a_longer_list_reuses_the_results_that_a_left_loop_has_got(server, way):
-    way = {**way, "options": Options(cache=True)}
     items = [f"{random.random()} {n}" for n in range(40)]
 
     def draw(item):

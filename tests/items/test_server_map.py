@@ -16,6 +16,7 @@ from map_reduce import Options, ServerInterface
 from map_reduce.client import progress_bar
 from map_reduce.client.items import map_loop, mapping
 from map_reduce.errors import (
+    BadRecordsError,
     ConfigError,
     FunctionError,
     InputTypeError,
@@ -151,9 +152,32 @@ def test_a_crash_comes_in_the_place_of_its_item(server):
     assert results_before(WorkerDiedError, results)[0] == list(range(300))
 
 
-def test_an_error_of_the_input_comes_after_the_results_before_it(server):
+@each_way
+def test_an_error_of_the_input_comes_after_the_results_before_it(server, way):
     items = (10 // n for n in (5, 2, 0, 1))
-    assert results_before(ZeroDivisionError, server.map(str, items))[0] == ["2", "5"]
+    assert results_before(ZeroDivisionError, server.map(str, items, **way))[0] == ["2", "5"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "kind", "limits", "end"),
+    [
+        ("skip:3", list, {}, 151),
+        ("skip:2", iter, {"concurrency": 4}, 150),
+        ("skip:1%", list, {}, 150),
+        ("skip:1%", iter, {}, 200),  # the share is known only at the end
+    ],
+    ids=["count", "count in lanes", "share", "share of a generator"],
+)
+def test_the_bad_item_that_is_too_many_fails_in_its_place(server, limit, kind, limits, end):
+    bad, options = (1, 120, 150, 151), Options(on_bad_record=limit)
+    results = server.map(lambda n: n // (n not in bad), kind(range(200)), options=options, **limits)
+    assert results_before(BadRecordsError, results)[0] == [n for n in range(end) if n not in bad]
+
+
+def test_as_many_bad_items_as_the_share_allows_are_left_out(server):
+    options = Options(on_bad_record="skip:10%")
+    with pytest.warns(MapReduceWarning, match="4 bad records"):
+        assert len([*server.map(lambda n: 1 / (n > 3), range(40), options=options)]) == 36
 
 
 def test_bad_items_can_be_left_out(server):
@@ -233,6 +257,7 @@ def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(ser
 
     iterables = itertools.repeat(array, 5), range(9), itertools.repeat(1)
     assert list(server.map(add, *iterables, **way)) == [1, 2, 3, 4, 5]
+    assert not array.any()
     (items,), arrays = mapping._take_repeated_arrays([itertools.repeat(array, 2)])
     assert arrays[0] is array
     assert list(items) == ["<array>"] * 2

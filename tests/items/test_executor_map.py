@@ -1,0 +1,106 @@
+"""``executor.map`` sends its calls in batches, and each still behaves as a call of its own."""
+
+import os
+import threading
+from concurrent import futures
+from functools import partial
+
+import pytest
+from waiting import eventually
+
+from map_reduce.client.items import links
+from map_reduce.errors import InputTypeError, WorkerDiedError
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def pool(server):
+    with server.executor() as executor:
+        yield executor
+
+
+def append(kept, item):
+    kept.append(item)
+    return [*kept]
+
+
+def test_plain_and_other_arguments_and_results(pool):
+    assert [*pool.map(pow, range(10_000), [2] * 9000)] == [n * n for n in range(9000)]
+    items = [1, "a", (), ("b", ""), [None], {"c": 2.5}, KeyError, b"d", None]
+    assert [*pool.map(lambda item: item, items)] == items
+    assert [*pool.map(lambda item: item, iter(items))] == items
+    assert [*pool.map(abs, [])] == []
+
+
+def test_each_call_has_its_own_copy_of_the_function_and_the_arguments(pool):
+    kept, expected = [], [[n] for n in range(300)]
+    for function in (
+        partial(append, kept),
+        lambda item: append(kept, item),
+        lambda item, default=kept: append(default, item),
+    ):
+        assert [*pool.map(function, range(300))] == expected
+    assert [*pool.map(append, [kept] * 300, range(300))] == expected
+
+
+def test_an_object_in_both_the_function_and_an_argument_stays_one_object(pool):
+    shared = [1]
+    function = partial(lambda mine, other: mine is other, shared)
+    assert [*pool.map(function, [shared, [1], shared])] == [True, False, True]
+    assert pool.submit(function, shared).result()
+
+
+@pytest.mark.parametrize(
+    ("bad", "error"),
+    [("x", ValueError), (threading.Lock(), InputTypeError), ("exit", WorkerDiedError)],
+    ids=["raises", "does not pickle", "crashes"],
+)
+def test_an_error_comes_in_its_place_and_later_calls_still_run(pool, tmp_path, bad, error):
+    def work(item):
+        if item == "exit":
+            os._exit(1)
+        (tmp_path / str(item)).touch()
+        return int(item)
+
+    results, got = pool.map(work, [*range(50), bad, *range(50, 100)]), []
+    eventually((tmp_path / "99").exists)
+    with pytest.raises(error):
+        got += results
+    assert got == [*range(50)]
+
+
+def test_a_timeout_cancels_the_calls_that_wait(server, gate, tmp_path):
+    wait = gate.waiter()
+    with server.executor() as pool:
+        results = pool.map(lambda n: wait() and (tmp_path / str(n)).touch(), range(99), timeout=0)
+        with pytest.raises(futures.TimeoutError):
+            next(results)
+        gate.open()
+    assert not (tmp_path / "98").exists()
+
+
+def test_shutdown_can_cancel_the_calls_that_wait(server, gate):
+    wait = gate.waiter()
+    with server.executor() as pool:
+        results = pool.map(lambda _: wait(), range(99))
+        pool.shutdown(wait=False, cancel_futures=True)
+        gate.open()
+    with pytest.raises(futures.CancelledError):
+        list(results)
+
+
+@pytest.mark.parametrize("way", ["map", "submit"])
+def test_a_large_partial_is_sent_once(pool, monkeypatch, way):
+    sizes, put = [], links.PutData
+    monkeypatch.setattr(
+        links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)
+    )
+    table = [*os.urandom(200_000)]
+    look_up = partial(lambda values, index: values[index], table)
+    if way == "map":
+        results = [*pool.map(look_up, range(20))]
+    else:
+        results = [pool.submit(look_up, index).result() for index in range(20)]
+    assert results == table[:20]
+    assert sum(sizes) // (2 * len(table)) == 1  # a byte takes two in the pickle

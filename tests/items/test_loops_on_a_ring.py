@@ -1,0 +1,146 @@
+"""Loops on rings whose nodes are killed, stopped and cut off."""
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from waiting import eventually, take_time
+
+from map_reduce.client.items import driver, links
+from map_reduce.errors import JobCancelledError, Unreachable
+from map_reduce.testing import ChaosCluster
+
+pytestmark = pytest.mark.long
+
+ITEMS = 60
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """The last test that uses it kills a node."""
+    with ChaosCluster(3) as ring:
+        yield ring
+
+
+def test_a_small_job_gets_slots_beside_an_endless_loop(cluster, gate):
+    path, got = gate.path, []
+    items = itertools.takewhile(lambda _: not path.exists(), itertools.count())
+    with cluster.server() as server:
+        results = server.map(lambda n: take_time(0.01) or n, items)
+        got += itertools.islice(results, 30)
+        job = server.startup([0], lambda *_: [(path.touch(), 1)], lambda _, ones: sum(ones))
+        got += results
+        assert job.result() == {None: 1}
+        job.release()
+    assert got == [*range(len(got))]
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 3}], ids=str)
+def test_a_loop_outlasts_a_network_that_loses_all_answers(cluster, monkeypatch, limits):
+    is_lost, losses = threading.Event(), []
+    with cluster.server() as server:
+        peers = server._session.peers
+        send = type(peers).send
+
+        def lose_answer(self, *arguments):
+            reply = send(self, *arguments)
+            if is_lost.is_set():
+                losses.append(reply)
+                raise Unreachable("the network is gone")
+            return reply
+
+        monkeypatch.setattr(type(peers), "send", lose_answer)
+        monkeypatch.setattr(links, "RETRY_S", 0.02)
+        results = server.map(lambda n: [n] * 30_000, range(ITEMS), **limits)
+        got = [next(results)]
+        is_lost.set()
+        eventually(lambda: len(losses) > 10)
+        is_lost.clear()
+        assert [*got, *results] == [[n] * 30_000 for n in range(ITEMS)]
+
+
+def test_another_client_can_cancel_a_loop(cluster):
+    with cluster.server() as server, cluster.server() as other:
+        results = server.map(abs, itertools.count())
+        next(results)
+        [job] = eventually(lambda: [job for job in other.jobs() if job.phase == "map"])
+        other.attach(job.id).cancel()
+        with pytest.raises(JobCancelledError):
+            list(results)
+
+
+def test_an_unexpected_error_of_a_link_ends_the_loop(cluster, monkeypatch):
+    def run_out_of_memory(*_):
+        raise MemoryError
+
+    monkeypatch.setattr(links.RemoteLink, "_with_results", run_out_of_memory)
+    with cluster.server() as server, pytest.raises(MemoryError):
+        list(server.map(abs, range(9)))
+
+
+def check_each_result_comes_once(cluster, gate, disturb):
+    """Run three loops side by side, and disturb the ring when one is in its middle."""
+    wait, folder = gate.waiter(), gate.path.parent
+
+    def work(number):
+        if number >= ITEMS // 2:
+            (folder / "middle").touch()
+            wait()
+        return number
+
+    with cluster.server() as server, server.executor() as pool, ThreadPoolExecutor(3) as threads:
+        loops = [
+            server.map(work, range(ITEMS), ordered=False),
+            server.map(work, range(ITEMS), ordered=False, concurrency=6),
+            pool.map(work, range(ITEMS)),
+        ]
+        readers = [threads.submit(list, loop) for loop in loops]
+        try:
+            eventually(lambda: (folder / "middle").exists() and len(server.jobs()) >= 3)
+            disturb(readers)
+        finally:
+            gate.open()
+            cluster.resume()
+        assert [sorted(reader.result()) for reader in readers] == [[*range(ITEMS)]] * 3
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    """The script gives a silent node up after about two seconds."""
+    monkeypatch.setattr(links, "TIMEOUT_S_MIN", 1.0)
+    monkeypatch.setattr(links, "HOLD_S", 0.2)
+    monkeypatch.setattr(driver, "SILENT_ROUNDS_MAX", 0)
+
+
+def test_each_result_comes_once_if_a_node_is_killed_and_one_is_stopped(
+    cluster, gate, impatient, monkeypatch
+):
+    lost, lose = set(), driver.LoopDriver._lose
+    monkeypatch.setattr(
+        driver.LoopDriver,
+        "_lose",
+        lambda self, link, why: lost.add(link.member.address) or lose(self, link, why),
+    )
+
+    def disturb(_):
+        _, stopped, killed = cluster.nodes
+        cluster.pause(stopped)
+        eventually(lambda: stopped.address in lost)
+        cluster.resume()
+        cluster.kill(killed)
+
+    check_each_result_comes_once(cluster, gate, disturb)
+
+
+@pytest.mark.slow
+def test_loops_on_five_nodes_end_while_one_is_still_stopped(gate):
+    def disturb(readers):
+        cluster.kill(cluster.nodes[1])
+        cluster.pause(cluster.nodes[2])
+        cluster.pause(cluster.nodes[3], for_s=2)
+        gate.open()
+        eventually(lambda: all(reader.done() for reader in readers))
+
+    with ChaosCluster(5) as cluster:
+        check_each_result_comes_once(cluster, gate, disturb)

@@ -1,0 +1,177 @@
+"""``server.map`` with limits for calls, whose items go to lanes in real workers."""
+
+import itertools
+import os
+import random
+import threading
+from functools import partial
+
+import pytest
+from waiting import eventually, hang
+
+from map_reduce import Options, Retry, ServerInterface, counter, origin
+from map_reduce.client.history.sources import ClusterHistory, find_past_job
+from map_reduce.errors import (
+    BadPairError,
+    CallLimitError,
+    MapError,
+    MapReduceWarning,
+    TaskTimeoutError,
+    WorkerDiedError,
+)
+
+pytestmark = pytest.mark.long
+
+SKIP = Options(on_bad_record="skip")
+
+
+def results_before(error, results, match=None):
+    got = []
+    with pytest.raises(error, match=match):
+        got += results
+    return got
+
+
+@pytest.mark.parametrize("limits", [{"concurrency": 2}, {"retry": 2}], ids=str)
+def test_all_later_results_arrive_while_a_call_hangs(server, gate, limits):
+    wait = gate.waiter()
+    results = server.map(lambda n: n or wait(), range(50), ordered=False, **limits)
+    assert sorted(itertools.islice(results, 49)) == [*range(1, 50)]
+    gate.open()
+    assert [*results] == [True]
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+def test_all_later_calls_begin_while_a_call_hangs(server, gate, kind):
+    wait, path = gate.waiter(), gate.path
+
+    def work(number):
+        if number == 49:
+            path.touch()
+        return wait() if number == 1 else number
+
+    assert [*server.map(work, kind(range(50)), concurrency=3)] == [0, True, *range(2, 50)]
+
+
+def test_an_endless_generator_goes_on_while_a_call_hangs(server):
+    results = server.map(lambda n: n or hang(), itertools.count(), ordered=False, concurrency=4)
+    assert len({*itertools.islice(results, 200)}) == 200
+    results.close()
+
+
+def test_the_concurrency_is_reached_and_not_exceeded(server, gate, tmp_path):
+    wait, path = gate.waiter(), gate.path
+    (folder := tmp_path / "running").mkdir()
+
+    def work(number):
+        (mine := folder / str(number)).touch()
+        if (running := len(os.listdir(folder))) >= 5:
+            path.touch()
+        wait()
+        mine.unlink()
+        return running
+
+    assert max(server.map(work, range(20), concurrency=5)) == 5
+
+
+def test_large_items_and_results_arrive_whole(server):
+    items = [random.randbytes(size) for size in (10, 5000, 300_000, 3_000_000, 200_000, 10)]
+    assert [*server.map(lambda data: data * 2, items, concurrency=3)] == [d * 2 for d in items]
+
+
+def test_the_lines_of_a_worker_are_printed_in_the_order_of_its_items(gate, capfd):
+    wait, path = gate.waiter(), gate.path
+
+    def work(number):
+        print("begins", number)
+        path.touch() if number == 2 else wait()
+        print("ends", number)
+
+    with ServerInterface(slots=1, quiet=True) as server:
+        list(server.map(work, range(3), concurrency=3))
+    expected = [f"{word} {number}" for number in range(3) for word in ("begins", "ends")]
+    assert capfd.readouterr().out.splitlines() == expected
+
+
+def test_calls_have_their_origin_and_only_the_last_try_counts(server, tmp_path):
+    def work(item):
+        counter("items").add()
+        if not (path := tmp_path / item).exists():
+            path.touch()
+            raise ConnectionError
+        return origin().number
+
+    results = server.map(work, "abcdef", concurrency=3, retry=Retry(2, backoff_s=0.001))
+    eventually(lambda: not server.jobs())
+    assert next(results) == 0
+    [job] = server.jobs()
+    assert [*results] == [*range(1, 6)]
+    past = eventually(lambda: find_past_job(ClusterHistory(server._session), job.id))
+    assert past.tally.counters == (("items", 6),)
+    figures = past.figures
+    assert (figures.calls_started, figures.calls_retried, figures.attempts) == (12, 6, 6)
+    assert figures.cpu_s > 0
+    assert past.timeline.spans
+
+
+@pytest.mark.parametrize("limits", [{"concurrency": 1}, {"retry": 2}], ids=str)
+def test_a_seed_gives_the_numbers_of_a_loop_without_limits(server, limits):
+    draw = partial(server.map, lambda _: random.random(), [0] * 40, options=Options(seed=1))
+    assert [*draw(**limits)] == [*draw()]
+
+
+def test_an_error_that_outlasts_its_retries_comes_in_its_place(server, tmp_path):
+    def work(number):
+        with open(tmp_path / str(number), "a") as file:
+            file.write("x")
+        return number + 0 // (number - 7)
+
+    results = server.map(work, range(20), concurrency=4, retry=Retry(3, backoff_s=0.001))
+    assert results_before(MapError, results, "at item 7") == [*range(7)]
+    assert (tmp_path / "7").read_text() == "xxx"
+
+
+@pytest.mark.real_time("the time limit holds for the quick calls too")
+def test_a_call_that_takes_too_long_fails_in_its_place(server):
+    options = Options(timeout_s=0.7)
+    results = server.map(lambda n: n < 3 or hang(), range(4), options=options, concurrency=4)
+    assert results_before(TaskTimeoutError, results, "item 3") == [True] * 3
+
+
+def test_a_crash_comes_in_its_place_or_is_left_out(server):
+    crash = partial(server.map, lambda n: os._exit(1) if n == 2 else n, range(4), concurrency=4)
+    assert results_before(WorkerDiedError, crash(), "item 2") == [0, 1]
+    with pytest.warns(MapReduceWarning, match="1 bad record"):
+        assert [*crash(options=SKIP)] == [0, 1, 3]
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 4}], ids=str)
+def test_a_result_that_does_not_pickle_fails_in_its_place_or_is_left_out(server, limits):
+    loop = partial(server.map, lambda n: threading.Lock() if n == 333 else n, range(500), **limits)
+    assert results_before(BadPairError, loop(), "lock") == [*range(333)]
+    with pytest.warns(MapReduceWarning, match="1 bad record"):
+        assert [*loop(options=SKIP)] == [*range(333), *range(334, 500)]
+
+
+def test_exactly_calls_max_calls_are_made(server, tmp_path):
+    def work(number):
+        (tmp_path / os.urandom(8).hex()).touch()
+        return number
+
+    assert [*server.map(work, range(9), concurrency=4, calls_max=9)] == [*range(9)]
+    results = server.map(work, itertools.count(), concurrency=4, calls_max=9)
+    got = results_before(CallLimitError, results, "calls_max=9")
+    assert got == [*range(len(got))]
+    assert len(os.listdir(tmp_path)) == 18
+
+
+def test_lanes_give_a_slot_to_another_job_and_lose_no_item(server, gate):
+    path = gate.path
+    items = itertools.takewhile(lambda _: not path.exists(), itertools.count())
+    results, got = server.map(abs, items, concurrency=4, rate="200/s"), []
+    got += itertools.islice(results, 20)
+    other = server.startup([0], lambda *_: [(path.touch(), 1)], lambda _, ones: sum(ones))
+    got += results
+    assert got == [*range(len(got))]
+    assert other.result() == {None: 1}
+    other.release()
