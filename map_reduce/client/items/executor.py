@@ -97,14 +97,17 @@ class ClusterExecutor(concurrent.futures.Executor):
         deadline_s = None if timeout is None else time.monotonic() + timeout
         results, rows = MapRecipient(), zip(*iterables, strict=False)
         at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
+        # A generator can change the function's objects between two items.
+        has_iterator = any(isinstance(it, Iterator) and type(it) is not repeat for it in iterables)
         function: SharedFunction | None = None
         while some := [*islice(rows, at_a_time)]:
             self._dispatcher.check_open()
             try:
-                function = function or self._packer.pack_function(fn)
+                if function is None or (has_iterator and function.has_state):
+                    function = self._packer.pack_function(fn)
             except MapReduceError as error:
-                results.take(0, [error])
-                results.count = 1
+                results.take(results.count, [error])
+                results.count += 1
                 break
             self._queue_calls(function, some, results)
         return results.results(deadline_s)

@@ -156,7 +156,9 @@ class MapLoop:
 
     def _choose_size(self, now_s: float) -> int:
         given, run, pacer = self._given, self._run, self._pacer
-        if given.go_singly or (given.can_change and run.items_added < PROBED_ITEMS):
+        # The calls of a batch share an object that is in several of its items or results.
+        is_short = given.length is not None and given.length <= PROBED_ITEMS
+        if given.go_singly or is_short or (given.can_change and run.items_added < PROBED_ITEMS):
             return 1
         size = pacer.size(max(choose_batch_s(now_s - self._start_s), run.latest.round_trip_s))
         if given.length is None:

@@ -69,6 +69,11 @@ class SharedFunction(NamedTuple):
     shared: tuple[SharedBytes, ...]
     parts: Mapping[int, Any]
 
+    @property
+    def has_state(self) -> bool:
+        """Whether it holds anything that can change."""
+        return not self.packed[2]
+
 
 class CallPacker:
     """Packs the calls of one executor. Any thread can use it.
