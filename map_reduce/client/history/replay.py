@@ -43,6 +43,7 @@ JOBS_MAX = 50
 _CALLERS = (
     "map_reduce.cli",
     "map_reduce.client.history",
+    "map_reduce.execution.loops",
     "map_reduce.execution.pipeline",
     "map_reduce.util",
     "asyncio",

@@ -71,7 +71,7 @@ def _describe_progress(
     identity: LoopIdentity, scheduler: LoopScheduler, phase: str, now_s: float
 ) -> Progress:
     ledger, figures = scheduler.ledger, scheduler.figures
-    tasks = ledger.tasks_done, ledger.tasks_done + len(ledger)
+    tasks = ledger.tasks_done, ledger.tasks_done + len(ledger) + ledger.is_failing
     elapsed_s, is_done = now_s - figures.timeline.began_s, phase == "done"
     stage = StageProgress(
         identity.name,
