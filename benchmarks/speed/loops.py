@@ -120,6 +120,16 @@ def compare_distances(flags: argparse.Namespace, env: Mapping[str, str]) -> None
         measure.run(nearby, env)  # The first job of a ring is slower than later ones.
         contenders = [Contender("nearby", nearby), Contender("server.map, far", (*nearby, *relays))]
         print_results("far", measure.compete(contenders, flags.rounds, env))
+        times_s = [
+            float(measure.run((*nearby, "further", *way), env).splitlines()[0])
+            for way in ((), relays)
+        ]
+        rows = [
+            (one.name, f"{time_s:.2f}", f"{time_s / times_s[0]:.2f}")
+            for one, time_s in zip(contenders, times_s, strict=True)
+        ]
+        print()
+        measure.print_table(("a further loop, once connected", "seconds", "ratio"), rows)
     if relay.sent_bytes < flags.rounds * flags.scale * far.ITEMS * far.ITEM_BYTES:
         raise RuntimeError(f"the items bypassed the relay, which saw {relay.sent_bytes} bytes")
 

@@ -27,7 +27,7 @@ from map_reduce.errors import (
     NotTrusted,
     Unreachable,
 )
-from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
+from map_reduce.messages import Cluster, Done, GetNode, LoopRoom, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
@@ -36,12 +36,13 @@ from map_reduce.transport import Posted, Transport
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import ResponseTimeAllowance
 from map_reduce.transport.peers import Peers, perform
+from map_reduce.transport.threads import try_start_thread
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.blocks.service import RingBlocks
     from map_reduce.cache.store import CacheStore, ManagedStore
     from map_reduce.jobs.master.changes import ChangeListeners
-    from map_reduce.messages import LoopRoom, WrittenLine
+    from map_reduce.messages import WrittenLine
     from map_reduce.records.service import Records
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.script_node import ScriptNode
@@ -67,6 +68,11 @@ FEW_MEMBERS = 3
 
 PATIENCE_S = 5.0
 """How long a node can take to answer before people are told that it is silent."""
+
+REQUESTS_AT_ONCE = 8
+
+RECENT_S = 10.0
+"""A loop begins with a list of members of this age, and renews it a moment later."""
 
 LISTED_MAX = 64
 """In a ring of up to this many nodes, the place of a block is found in the last list of members, if
@@ -142,7 +148,7 @@ class Session:
         self.loops: set[OpenLoop] = set()
         """The loops of this script whose ends the nodes do not know yet."""
         self.rooms: dict[Member, LoopRoom] = {}
-        """What the nodes have last told a loop of their slots."""
+        """What the nodes have last said of their slots."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
         self._closers.callback(self.settle)
@@ -170,7 +176,7 @@ class Session:
 
     @property
     def has_recent_members(self) -> bool:
-        return time.monotonic() < self._walked_s + FOLLOW_S_MIN
+        return time.monotonic() < self._walked_s + RECENT_S
 
     @property
     def patient_peers(self) -> Peers:
@@ -378,14 +384,13 @@ class Session:
         stored_bytes: dict[Member, float] = {}
         ill: dict[Member, NodeStatus] = {}
         dead: dict[Member, ClusterError] = {}
-        for member in members:
-            try:
-                node = self.peers.request(member.address, GetNode(), NodeStatus)
-            except ClusterError as error:
-                log.info("node %s did not report its slots: %s", member, error)
-                if isinstance(error, NotListening | NotTrusted):
-                    dead[member] = error
+        for member, node in zip(members, self._ask_for_statuses(members), strict=True):
+            if isinstance(node, ClusterError):
+                log.info("node %s did not report its slots: %s", member, node)
+                if isinstance(node, NotListening | NotTrusted):
+                    dead[member] = node
                 continue
+            self.rooms[member] = LoopRoom(node.slots, node.gpus)
             if node.problems:
                 ill[member] = node
             slots += node.slots
@@ -397,6 +402,26 @@ class Session:
         )
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
         self.ill_nodes, self.dead_nodes = ill, dead
+
+    def _ask_for_statuses(self, members: Sequence[Member]) -> list[NodeStatus | ClusterError]:
+        """Ask several nodes at a time, since each request can need a new connection."""
+        answers: dict[Member, NodeStatus | ClusterError] = {}
+        unasked = iter(members)
+
+        def ask() -> None:
+            for member in unasked:
+                try:
+                    answers[member] = self.peers.request(member.address, GetNode(), NodeStatus)
+                except ClusterError as error:
+                    answers[member] = error
+
+        others = range(1, min(len(members), REQUESTS_AT_ONCE))
+        threads = [threading.Thread(target=ask, name="map-reduce-ask", daemon=True) for _ in others]
+        started = [*filter(try_start_thread, threads)]
+        ask()
+        for thread in started:
+            thread.join()
+        return [answers[member] for member in members]
 
     def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
         """Note a request whose answer nobody waits for. If it turns out not to be Done, ``retry``

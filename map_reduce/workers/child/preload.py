@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from map_reduce.execution.shuffle.memory import choose_memory_probe
+from map_reduce.util.environment import known_secrets
 
 FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 """Names of threads whose library prepares for forks, and starts them again if needed."""
@@ -73,6 +74,7 @@ def import_optional_parts() -> None:
     from map_reduce.pickling.cloudpickle_internals import load_cloudpickle
 
     load_cloudpickle()
+    known_secrets()  # it keeps its answer, and the pattern that it has compiled
 
 
 def is_fork_safe() -> bool:

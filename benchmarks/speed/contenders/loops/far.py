@@ -1,6 +1,7 @@
 """Send 48 items of 8 kB to a ring, for calls of 0.3 s.
 
-Each further argument, ``NODE_PORT=RELAY_PORT``, puts a relay between this script and a node.
+Each further argument, ``NODE_PORT=RELAY_PORT``, puts a relay between this script and a node. With
+``further`` among them, the loop runs once more, and that time is printed in seconds.
 """
 
 from __future__ import annotations
@@ -38,12 +39,19 @@ def examine(item: bytes) -> int:
     return sum(item)
 
 
-def loop(contender: str, scale: float, *relays: str) -> list[Any]:
+def loop(contender: str, scale: float, *arguments: str) -> list[Any]:
+    relays = [argument for argument in arguments if argument != "further"]
     redirect({int(node): int(relay) for node, relay in (each.split("=") for each in relays)})
     chance = random.Random(1)
     items = [chance.randbytes(ITEM_BYTES) for _ in range(math.ceil(ITEMS * scale))]
     with open_map(contender, chunksize=1) as parallel_map:
-        return parallel_map(examine, items)
+        sums = parallel_map(examine, items)
+        if "further" in arguments:
+            start_s = time.perf_counter()
+            if parallel_map(examine, items) != sums:
+                raise RuntimeError("a further map has another answer")
+            print(time.perf_counter() - start_s)
+    return sums
 
 
 if __name__ == "__main__":
