@@ -18,7 +18,7 @@ PAGE, PICTURE = DOCS / "reference/speed.md", DOCS / "figures/speed.svg"
 PANELS = {
     "Your own functions": ("multiprocessing by hand", ("map-reduce", "DuckDB")),
     "Ready-made functions": ("DuckDB", ("map-reduce", "by hand")),
-    "One function over many items": ("the fastest other", ("server.map", "Pool.map")),
+    "One function over many items": ("the fastest other", ("server.map", "joblib")),
 }
 """By the heading of a table: what its ratios refer to, and the columns to draw."""
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from map_reduce import Job, Options, Skip
-from map_reduce.client.submission import _task_rules
+from map_reduce.client.task_terms import make_task_rules
 from map_reduce.errors import ConfigError
 from map_reduce.messages import TaskRules
 
 
 def test_default_options() -> None:
     assert Options().skip is None
-    assert _task_rules(Options()) == TaskRules()
+    assert make_task_rules(Options()) == TaskRules()
 
 
 ANY_OPTION = r"on_bad_record|share|timeout_s|memory_mb_max|backups|priority|result_ttl_s"
@@ -99,5 +99,5 @@ def test_options_are_no_dict() -> None:
 
 def test_options_as_data() -> None:
     options = Options(on_bad_record="skip:1%", timeout_s=5, memory_mb_max=512, backups=False)
-    assert _task_rules(options) == TaskRules(True, -1, 0.01, 5.0, 512, False)
-    assert _task_rules(Options(on_bad_record="skip:7")) == TaskRules(True, 7)
+    assert make_task_rules(options) == TaskRules(True, -1, 0.01, 5.0, 512, False)
+    assert make_task_rules(Options(on_bad_record="skip:7")) == TaskRules(True, 7)
