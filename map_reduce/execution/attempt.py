@@ -183,6 +183,7 @@ def run_attempt(
             f"cannot read or write a file of the task: {error}\n  {format_attempt(node, attempt)}"
         )
         failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
+    PROCESS.write_memmaps()
     output.unlink(missing_ok=True)
     return failed, None
 
@@ -531,6 +532,7 @@ class _Attempt:
         return ReduceOutput(part, counts, self._tally()), self._output if part.ref else None
 
     def _tally(self) -> Tally:
+        PROCESS.write_memmaps()
         for watch in PROCESS.draw_watches:
             watch()
         counters = tuple(sorted(self._counters.items()))

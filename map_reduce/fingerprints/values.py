@@ -24,13 +24,14 @@ from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
-from map_reduce.pickling.pickler import Pickler
-from map_reduce.pickling.special_types import reduce_marker
+from map_reduce.pickling.pickler import Pickler, is_writable_memmap
+from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.util.bytecode import read_code
 from map_reduce.util.environment import Secrets
 from map_reduce.util.redaction import redact, redact_address, split_address
 from map_reduce.util.secret_values import find_secrets, hide
+from map_reduce.util.user_warnings import warn
 
 BATCH_ENTRIES = 1000
 """So many entries of a container are pickled at once."""
@@ -81,7 +82,9 @@ class ValueDigester:
 
     @functools.cached_property
     def _pickler(self) -> Pickler:
-        return Pickler(io.BytesIO())
+        pickler = Pickler(io.BytesIO())
+        pickler.links_memmaps = False
+        return pickler
 
     @functools.cached_property
     def _process_reducers(self) -> Mapping[type, Callable[[Any], Any]]:
@@ -198,6 +201,19 @@ class ValueDigester:
 
     def _describe_object(self, value: Any, place: FirstSeen | None) -> tuple[Any, ...]:
         kind: Any = type(value)
+        if is_writable_memmap(value):
+            warn(
+                "a run with the cache uses a writable numpy.memmap. Calls whose results are in the "
+                "cache do not run, so they write nothing to it. Turn the cache off, or open the "
+                'file with mode="r" if the functions only read it'
+            )
+        if is_manager_proxy(kind):
+            warn(
+                "a run with the cache uses an object of a multiprocessing.Manager. The cache does "
+                "not notice changes of its contents, and calls whose results are in the cache do "
+                "not run. Turn the cache off, or pass plain values"
+            )
+            return kind, *value.__reduce_ex__(PROTOCOL), None, [], [], None
         if kind is object:
             installed = reduce_marker(value)
             return installed if installed[0] is getattr else (self.identify(value, place),)

@@ -111,7 +111,10 @@ def _load_bundle(bundle: CodeBundle) -> None:
         if (added := bundle.installed.get("builtins")) is not None:  # modules can use these names
             changes.change_installed({"builtins": added})
         PROCESS.is_importing = True
-        with process_settings.preserve_randomness():
+        with (
+            process_settings.preserve_randomness(),
+            process_settings.keeping_shared_files(bundle.settings),
+        ):
             for source in bundle.sources:
                 if source.is_loaded:
                     importlib.import_module(source.name)

@@ -71,19 +71,45 @@ _REGISTRY_TYPES = (dict, list, set, weakref.WeakValueDictionary, weakref.WeakSet
 
 _NEW_ARGUMENT_METHODS = ("__getnewargs__", "__getnewargs_ex__", "__reduce__", "__reduce_ex__")
 
+_ARRAY_NAMES = frozenset(("ndarray", "memmap", "recarray", "matrix"))
+
 BY_VALUE = object()
 """Returned by methods of :class:`Pickler` if the other process cannot find the object by name."""
 
 
-def dump_bytes(value: Any, kind: type[Pickler]) -> bytes:
+def is_writable_memmap(value: Any) -> bool:
+    """Whether this is a writable ``numpy.memmap``, or a view of one."""
+    kind = type(value)
+    if kind.__name__ not in _ARRAY_NAMES or kind.__module__.partition(".")[0] != "numpy":
+        return False
+    if value.base is None:
+        return False
+    from map_reduce.pickling import memmaps
+
+    return memmaps.find_place(value) is not None
+
+
+def reduce_memmap(array: Any) -> Any:
+    """Reduce such an array to a copy whose changes go to the file."""
+    from map_reduce.pickling import memmaps
+
+    return memmaps.reduce_array(array)
+
+
+def dump_bytes(value: Any, kind: type[Pickler], *, links_memmaps: bool = True) -> bytes:
     """Return ``value`` as bytes of this pickler. Raises any exception that the pickler raises."""
     with io.BytesIO() as file:
-        kind(file, protocol=PROTOCOL).dump(value)
+        pickler = kind(file, protocol=PROTOCOL)
+        pickler.links_memmaps = links_memmaps
+        pickler.dump(value)
         return file.getvalue()
 
 
 class Pickler(pickle.Pickler):
     """Pickles by value what the script defines, and by name what its modules define."""
+
+    links_memmaps = True
+    """Whether writes to the copy of a memmap go to its file."""
 
     def __init__(
         self,
@@ -124,6 +150,8 @@ class Pickler(pickle.Pickler):
             and (marker := markers.reduce_marker(value)) is not NotImplemented
         ):
             return marker
+        if self.links_memmaps and kind.__name__ in _ARRAY_NAMES and is_writable_memmap(value):
+            return reduce_memmap(value)
         if kind.__name__ == "JSONDecoder" and kind.__module__ == "json.decoder":
             return reduce_json_decoder(self, value)  # by name: small jobs do not load json
         if kind.__dictoffset__ and "__wrapped__" in object.__getattribute__(value, "__dict__"):

@@ -122,6 +122,28 @@ def capture_settings(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str,
     return settings
 
 
+def share_files() -> dict[str, str]:
+    """Prepare the files that workers can write to as well; see ``script_files.share_files``."""
+    handlers: list[Any] = []
+    if (logging := sys.modules.get("logging")) is not None:
+        loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+        handlers = [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
+    if not handlers and "numpy" not in sys.modules:
+        return {}
+    from map_reduce.pickling import script_files  # late: few jobs need it
+
+    return script_files.share_files(handlers)
+
+
+def keeping_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
+    """Keep imports from emptying these files."""
+    if "files" not in settings:
+        return contextlib.nullcontext()
+    from map_reduce.pickling import script_files
+
+    return script_files.keeping_contents(settings["files"])
+
+
 def apply_early_settings(settings: Mapping[str, Any]) -> None:
     """Apply the settings that the user's modules can read on import."""
     sys.argv[:] = settings["argv"]
@@ -480,12 +502,12 @@ def _describe_handler(
 
     stream = getattr(handler, "stream", None)
     names = [name for name in _STREAMS if stream is not None and stream is getattr(sys, name)]
-    if isinstance(handler, logging.FileHandler):
-        if handler.baseFilename == os.path.abspath(os.devnull):
-            return None  # pytest's: it shows what is logged in another way, which needs its process
-        names = [handler.baseFilename]
-    elif type(handler) is not logging.StreamHandler or not names:
-        return None
+    if type(handler) is not logging.StreamHandler or not names:
+        from map_reduce.pickling.script_files import find_log_file
+
+        if not (path := find_log_file(handler)):
+            return None
+        names = [path]
     formatter, filters = handler.formatter, _describe_filters(handler, dumps)
     if type(formatter) is not logging.Formatter:
         return names[0], handler.level, filters, None, None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.machinery
 import os
@@ -52,6 +53,11 @@ class ProcessState:
         """Those of them that had a chosen seed in the script."""
         self.draw_watches: list[Callable[[], None]] = []
         """Each warns if a function has drawn from a generator that it should not use."""
+        self.write_memmaps: Callable[[], None] = lambda: None
+        """Writes the changes of memmaps to their files, if any have arrived (``memmaps.py``)."""
+        self.with_current_memmaps: Callable[[], contextlib.AbstractContextManager[None]]
+        self.with_current_memmaps = contextlib.nullcontext
+        """Surrounds each call of an executor, so that it sees what these files hold."""
         self.seeds_calls = False
         """Whether a call was seeded here, because the job has a seed."""
         self.files: Mapping[str, str | None] = {}

@@ -1,8 +1,8 @@
 """Explains that the objects which ``multiprocessing`` shares do not work in workers.
 
 They work only in children of the process that has made them. Most refuse to be pickled. The
-objects of a manager fail when they are unpickled. A connection would arrive as the number of a
-descriptor, which means another file in a worker.
+objects of a manager fail when they are unpickled on another machine (``managers.py``). A connection
+would arrive as the number of a descriptor, which means another file in a worker.
 """
 
 from __future__ import annotations
@@ -11,12 +11,15 @@ import traceback
 from typing import Any
 
 ADVICE = (
-    "Workers share no objects with your script or with each other. Pass plain values, and return "
-    "the results from the function. To count, use map_reduce.counter; to limit the calls that run "
-    "at a time, pass concurrency= to map"
+    "Workers share no objects with your script or with each other, except those of a Manager on "
+    "the script's machine. Pass plain values, and return the results from the function. To count, "
+    "use map_reduce.counter; to limit the calls that run at a time, pass concurrency= to map"
 )
 
-MANAGER_OBJECT = f"an object of a multiprocessing.Manager, which workers cannot reach. {ADVICE}"
+MANAGER_OBJECT = (
+    "an object of a multiprocessing.Manager, which workers can reach only while the manager runs, "
+    f"on the script's machine, and as the script's user. {ADVICE}"
+)
 
 
 def is_from_manager(error: BaseException | None) -> bool:

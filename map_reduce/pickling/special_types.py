@@ -84,6 +84,10 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
         from map_reduce.pickling.shared_objects import reduce_connection
 
         return reduce_connection
+    if is_manager_proxy(kind):
+        from map_reduce.pickling.managers import reduce_proxy
+
+        return reduce_proxy
     if (kind.__module__, kind.__name__) in _WRAPT_TYPES:
         return _reduce_wrapper
     if objects.loses_attributes(kind):
@@ -94,6 +98,11 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
         return reduce_object
     constants = objects.find_constants(kind)
     return functools.partial(_reduce_constant, constants) if constants else None
+
+
+def is_manager_proxy(kind: type) -> bool:
+    """Whether this is the type of an object of a ``multiprocessing.Manager``."""
+    return issubclass(kind, getattr(sys.modules.get("multiprocessing.managers"), "BaseProxy", ()))
 
 
 def _reduce_constant(places: Mapping[int, tuple[str, str]], value: Any) -> Any:

@@ -39,7 +39,7 @@ def stamp_folder() -> FolderStamp:
         status = os.stat(os.curdir)
     except OSError:  # this user cannot enter it
         return current_folder(), 0, "", ""
-    return current_folder(), status.st_ino, _name_device(status.st_dev), _find_server(status.st_dev)
+    return current_folder(), status.st_ino, name_device(status.st_dev), _find_server(status.st_dev)
 
 
 def enter_folder(stamp: FolderStamp) -> str:
@@ -69,11 +69,11 @@ def _is_stamped(path: str, stamp: FolderStamp) -> bool:
         return False
     _, inode, device, server = stamp
     return status.st_ino == inode and (
-        _name_device(status.st_dev) == device or (_find_server(status.st_dev) == server != "")
+        name_device(status.st_dev) == device or (_find_server(status.st_dev) == server != "")
     )
 
 
-def _name_device(device: int) -> str:
+def name_device(device: int) -> str:
     """Return a name for a device that no other machine uses."""
     boot = _read_system_file("/proc/sys/kernel/random/boot_id").strip()
     return f"{boot or os.uname().nodename} {device}"

@@ -330,6 +330,8 @@ class BundleBuilder:
         self._walk_all()
         modules_state = self._state()
         _SENT_MODULES.update(module.__name__ for module in self._sources.loaded())
+        if files := process_settings.share_files():
+            settings["files"] = files
         if paths := self._sources.stream_paths():  # workers cannot find them in compressed code
             settings["stream_paths"] = paths
         self.shared_after_all = frozenset(filter(self._sources.has, self._copied))

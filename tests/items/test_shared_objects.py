@@ -1,13 +1,27 @@
-"""The objects that ``multiprocessing`` shares get an error that says what to do."""
+"""The objects of a manager work on the script's machine. The other objects that
+``multiprocessing`` shares get an error that says what to do."""
 
 import multiprocessing
+import os
+import pickle
 import queue
+import signal
+from itertools import repeat
+from multiprocessing.managers import SyncManager
 from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
 
 import pytest
 
 from map_reduce.errors import MapReduceError
+from map_reduce.job import Job
+from map_reduce.pickling import managers
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.items import pickle_items
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+
+KEY = b"the key of another manager"
 
 ADVICE = "Workers share no objects.*return the results"
 
@@ -18,6 +32,12 @@ def manager():
         yield started
 
 
+@pytest.fixture(scope="module")
+def other_manager():
+    with SyncManager(authkey=KEY, ctx=multiprocessing.get_context("fork")) as started:
+        yield started
+
+
 def check_refused(server, shared, use, words):
     with pytest.raises(MapReduceError, match=f"{words}.*{ADVICE}"):
         list(server.map(use, [shared]))
@@ -25,9 +45,59 @@ def check_refused(server, shared, use, words):
         list(server.map(lambda _: use(shared), [0]))
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_list_of_a_manager(server, manager):
-    check_refused(server, manager.list(), lambda found: found.append(1), "multiprocessing.Manager")
+def test_the_objects_of_a_manager(server, manager):
+    progress, lock, total = manager.Queue(), manager.Lock(), manager.Value("i", 0)
+    done, names, nested = manager.Event(), manager.Namespace(), manager.dict(seen=manager.list())
+
+    def work(number):
+        with lock:
+            total.value += number
+        progress.put(number)
+        nested["seen"].append(number)
+        names.state = "begun"
+        done.set()
+
+    list(server.map(work, [1, 2, 3]))
+    assert sorted(progress.get() for _ in range(3)) == sorted(nested["seen"]) == [1, 2, 3]
+    assert (total.value, names.state, done.is_set()) == (6, "begun", True)
+
+
+def test_a_manager_with_another_key_in_all_ways(server, other_manager):
+    found = other_manager.list()
+    list(server.map(lambda to, n: to.append(n), repeat(found), [1, 2]))
+    server.read([3]).map(lambda n: found.append(n)).collect()
+    server.startup([found], lambda _, to: [(0, to.append(4))], lambda key, _: key).result(60)
+    with server.executor() as pool:
+        pool.submit(found.append, 5).result(60)
+        assert pool.submit(sum, other_manager.list([1, 2])).result(60) == 3
+        pool.submit(lambda same: same, found).result(60).append(6)
+    assert sorted(found) == [1, 2, 3, 4, 5, 6]
+
+
+def test_an_object_outlives_a_killed_worker(server, manager):
+    found = manager.list()
+
+    def die_once(number):
+        found.append(number)
+        if len(found) == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    list(server.map(die_once, [7]))
+    assert list(found) == [7, 7]
+
+
+def test_no_pickle_has_the_key(other_manager):
+    found = other_manager.list([1])
+    items = pickle_items([found])
+    assert KEY not in items + pickle_functions(Job(lambda *_: found, max), private=True)
+    assert list(pickle.loads(items)[0]) == [1]
+
+
+def test_a_manager_is_refused_on_another_machine(server, other_manager, monkeypatch):
+    stamp = managers.stamp_file
+    monkeypatch.setattr(managers, "_key_files", {})
+    monkeypatch.setattr(managers, "stamp_file", lambda path: (*stamp(path)[:2], "elsewhere"))
+    check_refused(server, other_manager.list(), len, "multiprocessing.Manager")
 
 
 @pytest.mark.parametrize(

@@ -275,6 +275,7 @@ class _Lane:
     def _take_news(self) -> LaneAnswers:
         while self._unprinted and next(iter(self._unprinted)) not in self._items:
             write_printed(self._unprinted.popitem(last=False)[0].printed)
+        PROCESS.write_memmaps()
         for watch in PROCESS.draw_watches:
             watch()
         while self._thread_counters:

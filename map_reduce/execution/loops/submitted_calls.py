@@ -53,6 +53,11 @@ def find_definition(token: Hashable) -> Any:
 
 def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
     """Make one call. Whatever goes wrong is part of the outcome."""
+    with pickling.PROCESS.with_current_memmaps():
+        return _make_call(definitions, call)
+
+
+def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
     packed, arguments = call
     function = _reusable.get(packed[0]) if packed[2] else None
     keywords: dict[str, Any] = {}

@@ -14,10 +14,16 @@ def call_with(
     """``arrays``: arguments that all calls have, by their places. Each call gets a copy."""
     if arrays:
         arguments = tuple(
-            copy_on_write(arrays[place]) if place in arrays else value
+            _copy(arrays[place]) if place in arrays else value
             for place, value in enumerate(arguments)
         )
     return function(*arguments)
+
+
+def _copy(array: Any) -> Any:
+    from map_reduce.pickling.pickler import is_writable_memmap
+
+    return array if is_writable_memmap(array) else copy_on_write(array)
 
 
 async def await_with(

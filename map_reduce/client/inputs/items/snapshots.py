@@ -26,6 +26,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import InputTypeError
 from map_reduce.pickling.objects import is_pickled_as_list
+from map_reduce.pickling.pickler import is_writable_memmap, reduce_memmap
+from map_reduce.pickling.special_types import is_manager_proxy
 
 PROBED_ITEMS = 16
 """The first items are compared with their copies: as many as the smallest chunk has."""
@@ -53,6 +55,8 @@ class _Copy(NamedTuple):
     data: bytes
     referred_to: list[Any]
     has_iterators: bool
+    has_memmaps: bool
+    """Workers can change these, too."""
 
     def load(self) -> Any:
         return _Loader(self).load()
@@ -111,7 +115,7 @@ def _spot_check(source: Iterator[Any]) -> Iterator[Any]:
         following = next(source, _END)
         if following is _END:
             return
-        if copy is not None and not copy.matches(item):
+        if copy is not None and not copy.has_memmaps and not copy.matches(item):
             raise InputTypeError(
                 f"the iterator changed an item of type {type(item).__name__} after it had yielded "
                 "it; yield a new object each time, as in yield list(row)"
@@ -138,7 +142,9 @@ def _try_copy(item: Any) -> _Copy | None:
             raise
         except Exception:  # noqa: BLE001  a user's __reduce__ may raise anything
             return None
-        return _Copy(file.getvalue(), pickler.referred_to, pickler.has_iterators)
+        return _Copy(
+            file.getvalue(), pickler.referred_to, pickler.has_iterators, pickler.has_memmaps
+        )
 
 
 class _Pickler(pickle.Pickler):
@@ -147,15 +153,18 @@ class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, protocol: int) -> None:
         super().__init__(file, protocol)
         self.referred_to: list[Any] = []
-        self.has_iterators = False
+        self.has_iterators = self.has_memmaps = False
 
     def persistent_id(self, value: Any) -> int | None:
-        if not isinstance(value, _REFERRED_TO):
+        if not (isinstance(value, _REFERRED_TO) or is_manager_proxy(type(value))):
             return None
         self.referred_to.append(value)
         return len(self.referred_to) - 1
 
     def reducer_override(self, value: Any) -> Any:
+        if is_writable_memmap(value):
+            self.has_memmaps = True
+            return reduce_memmap(value)
         if not is_pickled_as_list(type(value)):
             return NotImplemented
         self.has_iterators = True

@@ -1,0 +1,178 @@
+"""What workers write to a memmap or a log of the script is not lost."""
+
+import subprocess
+import sys
+import warnings
+from functools import partial
+from itertools import repeat
+from types import SimpleNamespace
+
+import pytest
+from waiting import eventually
+
+from map_reduce import Options
+from map_reduce.errors import MapReduceWarning
+
+np = pytest.importorskip("numpy")
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:.*memmap")]
+
+
+@pytest.fixture
+def output(tmp_path):
+    return np.memmap(tmp_path / "output", float, "w+", offset=5000, shape=(4, 40_000))
+
+
+@pytest.fixture
+def fill():
+    def fill_row(array, row):
+        array[row] = row + 1
+
+    return fill_row
+
+
+def submit_all(server, fill, output):
+    with server.executor() as pool:
+        list(pool.map(fill, repeat(output), range(4)))
+
+
+def shuffle_first(server, fill, output):
+    rows = server.read([(row, output[row:]) for row in range(4)]).reduce_by_key(lambda _, v: v[0])
+    rows.map(lambda pair: pair[1][0].fill(pair[0] + 1)).collect()
+
+
+def as_attribute(server, fill, output):
+    holder = SimpleNamespace(array=output)
+    job = server.startup(range(4), lambda _, n: [(n, fill(holder.array, n))], lambda key, _: key)
+    job.result(60)
+
+
+WAYS = {
+    "executor": submit_all,
+    "shuffle": shuffle_first,
+    "startup": as_attribute,
+    "repeat": lambda server, fill, out: list(server.map(fill, repeat(out), range(4))),
+    "view": lambda server, fill, out: list(server.map(fill, repeat(np.asarray(out)), range(4))),
+    "small": lambda server, fill, out: list(server.map(fill, repeat(out[:, -2:]), range(4))),
+    "rows": lambda server, _, out: list(server.map(lambda r, n: r.fill(n + 1), out, range(4))),
+    "lanes": lambda server, fill, out: list(
+        server.map(partial(fill, out), range(4), concurrency=3)
+    ),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_writes_reach_the_file(server, fill, output, way):
+    WAYS[way](server, fill, output)
+    assert output[:, -1].tolist() == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("order", "CF")
+@pytest.mark.parametrize("dtype", ["i2", "c16", "i1,f8"])
+def test_views_with_any_layout(server, tmp_path, order, dtype):
+    array = np.memmap(tmp_path / "array", dtype, "w+", offset=3, shape=(5, 6), order=order)
+    expected = np.zeros((5, 6), dtype)
+
+    def list_views(of):
+        return [of[:2, ::-2], np.asarray(of).T[0], of[4, 1:3], of[3, 3, ...]]
+
+    def change(view):
+        view[...] = np.arange(1, view.size + 1).reshape(view.shape)
+
+    list(server.map(change, list_views(array)))
+    list(map(change, list_views(expected)))
+    assert array.tolist() == expected.tolist()
+
+
+def test_calls_keep_their_scratch_space(server, output, tmp_path):
+    def use(scratch, number):
+        scratch[0] = number
+        (tmp_path / "began").touch()
+        if number == 1:
+            eventually((tmp_path / "overtaken").exists)
+        return scratch[0, 0]
+
+    with warnings.catch_warnings(record=True) as caught, server.executor() as pool:
+        warnings.simplefilter("always")
+        first = pool.submit(use, output, 1)
+        eventually((tmp_path / "began").exists)
+        assert pool.submit(use, output, 2).result(60) == 2
+        (tmp_path / "overtaken").touch()
+        assert first.result(60) == 1
+    assert any("the same element" in str(warning.message) for warning in caught)
+
+
+def test_a_replaced_file_is_read_and_writes_are_reported(server, fill, output, tmp_path):
+    output[:] = 2
+    (tmp_path / "output").unlink()
+    (tmp_path / "output").write_bytes(other := bytes(2 * output.nbytes))
+    assert list(server.map(lambda row: output[row, 0], [0])) == [2]
+    with pytest.warns(MapReduceWarning, match="do not reach the file"):
+        list(server.map(partial(fill, output), [0]))
+    assert (tmp_path / "output").read_bytes() == other
+
+
+def test_private_mappings_and_results_are_copies(server, fill, output, tmp_path):
+    private = np.memmap(tmp_path / "output", float, "c")
+    list(server.map(fill, [private], [1000]))
+    [result] = server.map(lambda row: row, [output[0]])
+    result[:] = 1
+    assert not output.any()
+
+
+@pytest.mark.parametrize("is_item", [False, True])
+def test_the_cache_says_that_it_skips_writes(server, fill, output, is_item):
+    arguments = (fill, [output], [0]) if is_item else (partial(fill, output), [0])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        list(server.map(*arguments, options=Options(cache=True)))
+    assert any("write nothing" in str(warning.message) for warning in caught)
+
+
+MODULE = """
+import logging, numpy
+output = numpy.memmap("output", int, "w+", shape=3)
+own = logging.getLogger("own")
+own.propagate = False
+own.addHandler(logging.FileHandler("module.log", "w"))
+"""
+
+SCRIPT = """
+import logging, shared
+from map_reduce import ServerInterface
+
+logging.basicConfig(format="%(message)s", handlers=[
+    logging.FileHandler("file.log", "w"), logging.StreamHandler(open("stream.log", "w"))])
+late = logging.getLogger("late")
+late.addHandler(logging.FileHandler("late.log", "w", delay=True))
+late.propagate = False
+
+def log(text, loggers=(logging.root, shared.own, late)):
+    for logger in loggers:
+        logger.warning(text)
+
+def work():
+    log("work")
+    shared.output[1] = 5
+
+log("begin", [logging.root, shared.own])
+shared.output[0] = 4
+with ServerInterface(quiet=True, slots=1) as server, server.executor() as pool:
+    for _ in range(2):
+        shared.output[1] = 0
+        pool.submit(work).result(60)
+        print(*shared.output)
+log("the end")
+"""
+
+
+def test_logs_and_the_files_of_a_module_keep_everything(tmp_path):
+    (tmp_path / "shared.py").write_text(MODULE)
+    (tmp_path / "script.py").write_text(SCRIPT)
+    done = subprocess.run(
+        [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120
+    )
+    assert done.stdout == "4 5 0\n" * 2, done.stderr
+    for name in ("file", "stream", "module"):
+        assert (tmp_path / f"{name}.log").read_text() == "begin\nwork\nwork\nthe end\n", name
+    assert (tmp_path / "late.log").read_text() == "work\nwork\nthe end\n"
