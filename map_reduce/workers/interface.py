@@ -96,6 +96,11 @@ class JobKey(NamedTuple):
         """Whether its workers are counted, and have their own share of processors or GPUs."""
         return bool(self.workers_max or self.gpus)
 
+    @property
+    def whole(self) -> "JobKey":
+        """The job with any functions. An executor has several, but one share and one limit."""
+        return JobKey(self.job_id, b"", b"", self.workers_max, self.gpus)
+
 
 class Assignment(msgspec.Struct, eq=False):
     """An attempt from submission to report. The pool's lock guards the fields that change.

@@ -67,7 +67,7 @@ class FairQueue:
         self._extra_slots_max = extra_slots_max
         self._gpus = gpus
         self._now_s = now_s
-        self._shares: dict[JobKey, JobShare] = {}
+        self._shares: dict[JobKey, JobShare] = {}  # by ``JobKey.whole``
         self._history = ShareHistory()
         self._enforces_shares = False
         self._unfair_since_s = math.inf  # since when some job has more slots than it should
@@ -113,7 +113,7 @@ class FairQueue:
 
     def has_room(self, job: JobKey) -> bool:
         """Whether the job's limits and the shares of others allow another of its tasks to run."""
-        share = self._shares.get(job)
+        share = self._shares.get(job.whole)
         if share is not None and 0 < job.workers_max <= len(share.running):
             return False
         if share is not None and self._enforces_shares and not self._is_short(share):
@@ -125,7 +125,7 @@ class FairQueue:
 
     def _has_gpus_for(self, job: JobKey) -> bool:
         """Whether GPUs are free. Among several jobs, they go only where the division says."""
-        share = self._shares.get(job)
+        share = self._shares.get(job.whole)
         holders = [other for other in self._shares.values() if other.job.gpus]
         is_alone = all(other is share for other in holders)
         if not (is_alone or (share is not None and self._is_short(share))):
@@ -170,7 +170,7 @@ class FairQueue:
         if self.running > self._slots:
             return None
         share = self._share_to_continue(job, self._now_s(), ending=1)
-        if share is None:
+        if share is None or share.waiting[0].job != job:
             return None
         task = share.waiting.popleft()
         share.ahead.add(task)
@@ -189,7 +189,7 @@ class FairQueue:
 
     def end(self, task: Assignment) -> None:
         """Note that a task has left its slot."""
-        share, now_s = self._shares[task.job], self._now_s()
+        share, now_s = self._shares[task.job.whole], self._now_s()
         share.ended_s += now_s - share.running.pop(task)
         is_tiny = share.ended_s < NEXT_TASK_S
         if self._enforces_shares and not (is_tiny or task.stopped):
@@ -217,7 +217,7 @@ class FairQueue:
     ) -> JobShare | None:
         """The share of a slot's job, if the slot should continue with it. ``ending``: how many of
         its running tasks will have ended by then."""
-        share = None if job is None else self._shares.get(job)
+        share = None if job is None else self._shares.get(job.whole)
         if share is None or not share.waiting:
             return None
         if len(self._shares) == 1:
@@ -292,7 +292,7 @@ class FairQueue:
         return share
 
     def _get_share(self, task: Assignment) -> JobShare:
-        job, shares = task.job, self._shares
+        job, shares = task.job.whole, self._shares
         if job not in shares:
             weight, present = task.order.rules.priority, [*shares.values()]
             shares[job] = self._history.create_share(job, weight, present, self._now_s())

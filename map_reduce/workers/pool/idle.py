@@ -164,6 +164,7 @@ class IdleWorkers:
             while (share := self._shares.take(job)) is None:
                 if (worker := self.take(job)) is not None:
                     return worker
+                self._free_place(job)
                 self._free_gpus(job)
                 self._arrived.wait(MEMORY_CHECK_S)
         try:
@@ -177,6 +178,15 @@ class IdleWorkers:
             worker.gpus, self._share_of[worker] = share.gpus, share
             self._assign(worker, job)
         return worker
+
+    def _free_place(self, job: JobKey) -> None:
+        """Retire an idle process that has other functions of this job, if it is at its limit."""
+        own = [worker for worker in self._assigned if worker.belongs_to(job.job_id)]
+        busy = sum(worker.belongs_to(job.job_id) for worker in self._in_use)
+        ending = self._share_of.keys() - self._in_use - {*own}
+        is_ending = any(worker.belongs_to(job.job_id) for worker in ending)
+        if own and not is_ending and 0 < job.workers_max <= len(own) + busy:
+            self._retire(own[0])
 
     def _free_gpus(self, job: JobKey) -> None:
         """Retire idle processes of other jobs, until enough GPUs will be free for this one."""

@@ -34,7 +34,7 @@ class WorkerShares:
     def take(self, job: JobKey) -> WorkerShare | None:
         """Take a share for another process of the job; None if one has to end first."""
         free = self.free_gpus()
-        workers = sum(share.job == job for share in self._taken)
+        workers = sum(share.job.whole == job.whole for share in self._taken)
         if len(free) < job.gpus or 0 < job.workers_max <= workers:
             return None
         self._taken.append(WorkerShare(job, free[: job.gpus]))
