@@ -136,8 +136,8 @@ _unmarked: frozenset[int] = frozenset(psutil.pids()) - {os.getpid()}
 
 
 def _is_python_helper(pid: int) -> bool:
-    """multiprocessing's resource tracker, which lives as long as this process, by design."""
-    return "multiprocessing.resource_tracker" in _command(pid)
+    """A resource tracker of multiprocessing or joblib, which lives as long as this process."""
+    return ".resource_tracker import main" in _command(pid)
 
 
 def _command(pid: int) -> str:

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar, cast, overload
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
-from map_reduce.client.iteration import while_open
+from map_reduce.client.iteration import MapResults, while_open
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
 if TYPE_CHECKING:
-    from concurrent.futures import Executor
+    from multiprocessing.context import BaseContext
     from pathlib import Path
 
     from typing_extensions import Unpack
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset, StoredInput
     from map_reduce.client.items.context import LoopContext
+    from map_reduce.client.items.executor import ClusterExecutor
     from map_reduce.client.job_control import JobControl
     from map_reduce.client.pipeline import runner
     from map_reduce.client.pipeline.collection import Pipeline
@@ -352,9 +353,18 @@ class ServerInterface:
             "calls_max": calls_max,
         }
         results = mapping.map_items(self._loops(), function, iterables, ordered, options, limits)
-        return while_open(self._session, results)
+        return MapResults(while_open(self._session, results))
 
-    def executor(self, *, options: Options | None = None) -> Executor:
+    def executor(
+        self,
+        max_workers: int | None = None,
+        mp_context: BaseContext | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        *,
+        max_tasks_per_child: int | None = None,
+        options: Options | None = None,
+    ) -> ClusterExecutor:
         """Return a :class:`concurrent.futures.Executor` that runs calls on all workers.
 
         Its calls are one job, which ends with ``shutdown``. An exception belongs to the future of
@@ -362,20 +372,29 @@ class ServerInterface:
         gets a ``WorkerDiedError``, and the others go on.
 
         Args:
+            max_workers: the most calls at a time in the whole cluster; by default, one for a slot.
+            mp_context: any start method gives the same workers, which the nodes start.
+            initializer, initargs: each worker process calls ``initializer(*initargs)`` before its
+                first call. If that fails, all calls get a ``BrokenProcessPool``.
+            max_tasks_per_child: a worker process is replaced after so many calls.
             options: as for :meth:`map`, without ``cache``, ``seed``, ``on_bad_record`` and limits
                 for calls.
         """
-        from map_reduce.client.items import executor
+        from map_reduce.client.items import executor, pool_arguments
 
+        pool = pool_arguments.check_pool_arguments(
+            max_workers, mp_context, initializer, initargs, max_tasks_per_child
+        )
         options = executor.check_call_options(options, "server.executor")
         self._session.check_usable()
         self._has_executors = True
-        return executor.ClusterExecutor(self._loops(), options, "executor")
+        return executor.ClusterExecutor(self._loops(), options, "executor", pool)
 
     def joblib_backend(self, *, options: Options | None = None) -> Any:
         """Return a backend for ``joblib.parallel_config``, with which joblib uses all workers.
 
-        Each ``joblib.Parallel`` is one job. ``options`` are as for :meth:`executor`.
+        Each ``joblib.Parallel`` is one job. ``options`` are as for :meth:`executor`. joblib's
+        ``initializer`` and ``inner_max_num_threads`` work, and an argument without effect warns.
 
         Raises:
             ConfigError: joblib is not installed.

@@ -9,11 +9,14 @@
 4. Failures are judged as in a job (``jobs/scheduling/retries.py``). If a task fails for good, its
    items before the failed one run again, since their results were lost with the attempt.
 5. If the loop asks for backups and a slot is free, a slow task is started on a second node.
+6. If the loop can use fewer workers than there are slots, it has only so many attempts, and none
+   waits on a node. They go where it has had workers, so that these are used again.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from operator import attrgetter
 
@@ -43,10 +46,17 @@ class BatchScheduler(LoopScheduler):
         self._withdrawing: set[AttemptId] = set()  # a node does not answer if it is too late
         self._rest_item_s: dict[int, float] = {}  # of batches that were slower than expected
         self._task_s = 0.0
+        self._workers: Counter[Member] = Counter()  # the most that each node has had at a time
 
     @property
     def batches_wanted(self) -> int:
         return BATCHES_PER_SLOT * max(1, self.slots)
+
+    @property
+    def _attempts_max(self) -> float:
+        """A single worker is always a limit, since it has to keep the order of the items."""
+        most = self._terms.workers_max
+        return most if most is not None and most < max(2, self.slots) else math.inf
 
     def note_news(self, member: Member, news: NewsItem) -> None:
         assert isinstance(news, BatchEnded | BatchShortened | BatchWithdrawn)
@@ -78,23 +88,31 @@ class BatchScheduler(LoopScheduler):
             task = attempt.task
             assert isinstance(task, MapTask)
             is_slow = not attempt.waits and self._now_s() - attempt.since_s > slow_s
-            if is_slow and len(task.attempts) == 1 and self.ledger.tasks_done:
+            has_room = len(self.attempts) < self._attempts_max
+            if is_slow and has_room and len(task.attempts) == 1 and self.ledger.tasks_done:
                 others = (node for node in self._choose_nodes(task) if node is not attempt.node)
                 if (free := next((node for node in others if node.queued < 0), None)) is not None:
                     self._start(task, free)
 
     def _assign(self) -> None:
         self._stop_unwanted()
+        attempts_max = self._attempts_max
+        rank = attrgetter("load") if attempts_max == math.inf else self._rank_by_idle_workers
         while self.nodes and (task := self.ledger.peek()) is not None:
-            node = min(self._choose_nodes(task), key=attrgetter("load"))
+            if len(self.attempts) >= attempts_max:
+                return
+            node = min(self._choose_nodes(task), key=rank)
             if node.queued >= 0:
                 self._withdraw([a for a in node.attempts.values() if a.task.place > task.place])
             if node.load >= BATCHES_PER_SLOT:
                 return
             self.ledger.pop()
             self._start(task, node)
-        if len(self.nodes) > 1:
+        if len(self.nodes) > 1 and attempts_max == math.inf:
             self._fill_free_slots()
+
+    def _rank_by_idle_workers(self, node: NodeState) -> tuple[bool, float]:
+        return len(node.attempts) >= self._workers[node.member], node.load
 
     def _fill_free_slots(self) -> None:
         free = [node for node in self.nodes.values() if node.queued < 0]
@@ -120,6 +138,8 @@ class BatchScheduler(LoopScheduler):
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         task.attempts_begun += 1
         task.attempts += (self._begin(id_, task, node, work, careful=careful),)
+        running = min(len(node.attempts), node.slots)
+        self._workers[node.member] = max(self._workers[node.member], running)
 
     def _end(self, attempt: Attempt, kind: str) -> None:
         super()._end(attempt, kind)

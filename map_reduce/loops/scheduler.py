@@ -40,6 +40,7 @@ class LoopTerms(NamedTuple):
         attempts_max: how many attempts at a task can fail through their own fault.
         lease_s: of an allowance; infinite if no worker can be cut off from the script.
         length: the number of items, if it is known.
+        workers_max: how many batches can run at a time on all nodes together; None: no limit.
     """
 
     job_id: str
@@ -47,6 +48,7 @@ class LoopTerms(NamedTuple):
     attempts_max: int
     lease_s: float = math.inf
     length: int | None = None
+    workers_max: int | None = None
 
 
 class LoopScheduler:

@@ -7,8 +7,10 @@ import sys
 import textwrap
 import threading
 from concurrent.futures import wait
+from contextlib import suppress
 
 import pytest
+from waiting import eventually, hang
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.items import links
@@ -18,6 +20,7 @@ from map_reduce.errors import (
     FunctionError,
     JobCancelledError,
     MapReduceError,
+    MapReduceWarning,
     TaskTimeoutError,
     WorkerDiedError,
 )
@@ -148,6 +151,71 @@ def test_ctrl_c_ends_running_calls(server):
         raise KeyboardInterrupt
     assert isinstance(running.exception(0), JobCancelledError)
     assert later[-1].cancelled()
+
+
+@pytest.fixture
+def press_ctrl_c():
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield lambda: signal.raise_signal(signal.SIGINT)
+    assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+def test_shutdown_in_answer_to_ctrl_c_ends_the_running_call(server, press_ctrl_c, gate, cancels):
+    path = gate.path
+    with server.executor(1) as pool:
+        running = pool.submit(lambda: path.touch() or hang())
+        later = [pool.submit(abs, -1) for _ in range(5)]
+        eventually(path.exists)
+        try:
+            press_ctrl_c()
+        except KeyboardInterrupt:
+            pool.shutdown(cancel_futures=cancels)
+    assert isinstance(running.exception(0), JobCancelledError)
+    assert later[-1].cancelled() if cancels else [one.result() for one in later] == [1] * 5
+
+
+def test_cancelling_after_a_caught_ctrl_c_ends_the_running_call(server, press_ctrl_c):
+    pool = server.executor()
+    running = pool.submit(hang)
+    eventually(running.running)
+    with suppress(KeyboardInterrupt):
+        press_ctrl_c()
+    pool.shutdown(wait=False, cancel_futures=True)
+    assert isinstance(running.exception(WAIT_S), JobCancelledError)
+
+
+@pytest.mark.parametrize("way", ["goes on", "submits again", "ignores it in workers"])
+def test_calls_outlast_ctrl_c_if_the_script_wants_them(server, press_ctrl_c, gate, way):
+    ignoring = {"initializer": signal.signal, "initargs": (signal.SIGINT, signal.SIG_IGN)}
+    with server.executor(**ignoring if way == "ignores it in workers" else {}) as pool:
+        running = pool.submit(gate.waiter())
+        eventually(running.running)
+        with suppress(KeyboardInterrupt):
+            press_ctrl_c()
+        if way == "submits again":
+            pool.submit(abs, 1)
+        pool.shutdown(wait=False, cancel_futures=way != "goes on")
+        assert pool._dispatcher._abort_error is None
+        gate.open()
+    assert running.result()
+
+
+def test_workers_per_node_counts_the_processes_of_all_functions(server):
+    def others(pids):
+        return os.getpid(), [pid for pid in pids if os.path.exists(f"/proc/{pid}")]
+
+    with server.executor(options=Options(workers_per_node=1)) as pool:
+        first = pool.submit(os.getpid).result(WAIT_S)
+        second, alive = pool.submit(others, [first]).result(WAIT_S)
+    assert (first == second, alive) == (False, [])
+
+
+def test_arguments_that_cannot_be_honoured_are_named(server):
+    with server.executor(initializer=print, initargs=[(n for n in [1])]) as pool:
+        assert "the initializer with its initargs cannot" in str(pool.submit(abs, 1).exception())
+        with pytest.warns(MapReduceWarning, match="chunksize must be >= 1"):
+            pool.map(abs, [], chunksize=0)
 
 
 @pytest.mark.filterwarnings("error")

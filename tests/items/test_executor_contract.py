@@ -8,10 +8,12 @@ import os
 import queue
 import sys
 import threading
-from functools import partial
+import time
+from concurrent.futures.process import BrokenProcessPool
+from itertools import count, islice, pairwise
 
 import pytest
-from waiting import eventually
+from waiting import eventually, hang, take_time
 
 from map_reduce import ServerInterface
 from map_reduce.session.local_cluster import LocalCluster
@@ -20,13 +22,23 @@ pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:.*fork.*:Depr
 
 WAIT_S = 30
 MORE_THAN_ARE_SENT = 12
+FORK, SPAWN = map(multiprocessing.get_context, ["fork", "spawn"])
+
+
+def new_standard_pool(max_workers=2, mp_context=FORK, *arguments, **keywords):
+    return futures.ProcessPoolExecutor(max_workers, mp_context, *arguments, **keywords)
+
+
+def needs_python(pool, version):
+    if isinstance(pool, futures.ProcessPoolExecutor) and sys.version_info < version:
+        pytest.skip("the standard pool of this Python lacks that")
 
 
 @pytest.fixture(scope="module", params=["standard", "embedded", "ring"])
 def new_pool(request):
-    """Makes executors with two workers."""
+    """Makes executors, by default with two workers."""
     if request.param == "standard":
-        yield partial(futures.ProcessPoolExecutor, 2, multiprocessing.get_context("fork"))
+        yield new_standard_pool
     elif request.param == "embedded":
         with ServerInterface(slots=2, quiet=True) as server:
             yield server.executor
@@ -74,6 +86,8 @@ def test_an_exception_belongs_to_its_future_and_has_the_traceback(pool):
     assert "raise Declined(text)" in str(error.__cause__)
     assert good.result(WAIT_S) == 1
     assert exits.exception(WAIT_S).code == 3
+    interrupted = pool.submit(exec, "raise KeyboardInterrupt")
+    assert type(interrupted.exception(WAIT_S)) is KeyboardInterrupt
 
 
 def test_what_cannot_be_pickled_fails_alone(pool):
@@ -139,3 +153,120 @@ def test_shutdown_can_cancel_the_calls_that_wait(new_pool, gate):
         gate.open()  # if nothing was cancelled, the calls would keep this process alive
     assert submitted[-1].cancelled()
     assert all(future.cancelled() or future.result(0) for future in submitted)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "text"),
+    [
+        ({"max_workers": 0}, ValueError, "max_workers must be greater than 0"),
+        ({"initializer": 1}, TypeError, "initializer must be a callable"),
+        ({"max_tasks_per_child": 0}, ValueError, "max_tasks_per_child must be >= 1"),
+        ({"max_tasks_per_child": 1.5}, TypeError, "max_tasks_per_child must be an integer"),
+        ({"threads": 1}, TypeError, "threads"),
+    ],
+)
+def test_bad_arguments_are_errors(new_pool, pool, arguments, error, text):
+    needs_python(pool, (3, 11))
+    with pytest.raises(error, match=text):
+        new_pool(**arguments)
+
+
+def measure():
+    start_s = time.monotonic()
+    take_time(0.02)  # others get the chance to begin
+    return start_s, time.monotonic(), os.getpid()
+
+
+def measure_too():
+    return measure()
+
+
+def test_one_worker_makes_the_calls_one_after_another_in_their_order(new_pool, pool):
+    assert pool._max_workers == 2
+    with new_pool(1) as single:
+        assert single._max_workers == 1
+        submitted = [single.submit(function) for function in [measure, measure_too] * 6]
+    spans = [future.result() for future in submitted]
+    assert all(earlier[1] <= later[0] for earlier, later in pairwise(spans))
+    assert len({pid for _, _, pid in spans[::2]}) == 1
+
+
+factors = []
+
+
+def add_factors(*values):
+    factors.extend(values)
+
+
+def list_factors(_):
+    return factors
+
+
+def count_factors():
+    return len(factors)
+
+
+def test_the_initializer_runs_once_in_a_process_and_for_all_functions(new_pool):
+    with new_pool(2, FORK, add_factors, (3, 4)) as pool:
+        assert [*pool.map(list_factors, range(20))] == [[3, 4]] * 20
+        assert pool.submit(count_factors).result(WAIT_S) == 2
+
+
+def test_an_initializer_that_fails_breaks_the_pool(new_pool, gate):
+    with new_pool(1, initializer=decline_after, initargs=(gate.path,)) as pool:
+        submitted = [pool.submit(abs, 1) for _ in range(MORE_THAN_ARE_SENT)]
+        gate.open()
+        assert {type(future.exception(WAIT_S)) for future in submitted} == {BrokenProcessPool}
+        with pytest.raises(BrokenProcessPool):
+            pool.submit(abs, 1)
+
+
+def decline_after(path):
+    eventually(path.exists)
+    decline("no")
+
+
+def test_a_process_is_replaced_after_its_calls(new_pool, pool):
+    needs_python(pool, (3, 11))
+    with new_pool(1, SPAWN, max_tasks_per_child=2) as pool:
+        pids = [pool.submit(os.getpid).result(WAIT_S) for _ in range(5)]
+    assert [pids.index(pid) for pid in pids] == [0, 0, 2, 2, 4]
+
+
+def test_map_with_a_buffer_reads_only_so_far_ahead(pool):
+    needs_python(pool, (3, 14))
+    numbers = count()
+    results = pool.map(operator.neg, numbers, chunksize=2, buffersize=3)
+    assert next(numbers) == 6
+    assert [*islice(results, 8)] == [0, -1, -2, -3, -4, -5, -7, -8]
+    with pytest.raises(ValueError, match="buffersize must be None or > 0"):
+        pool.map(abs, [1], buffersize=0)
+
+
+class ExitsOnArrival:
+    def __reduce__(self):
+        return sys.exit, (1,)
+
+
+def test_a_call_that_ends_a_process_is_an_error(new_pool):
+    with new_pool() as pool:
+        assert pool.submit(ExitsOnArrival).exception(WAIT_S) is not None
+    with new_pool() as pool:
+        assert isinstance(pool.submit(os._exit, 1).exception(WAIT_S), BrokenProcessPool)
+
+
+def begin_and_hang(path):
+    path.touch()
+    hang()
+
+
+@pytest.mark.parametrize("method", ["terminate_workers", "kill_workers"])
+def test_workers_can_be_ended(new_pool, gate, method):
+    with new_pool() as pool:
+        needs_python(pool, (3, 14))
+        running = pool.submit(begin_and_hang, gate.path)
+        eventually(gate.path.exists)
+        getattr(pool, method)()
+        assert isinstance(running.exception(WAIT_S), BrokenProcessPool)
+        with pytest.raises(RuntimeError):
+            pool.submit(abs, 1)

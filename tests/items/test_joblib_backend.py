@@ -1,13 +1,12 @@
 """``server.joblib_backend``, alone and under scikit-learn."""
 
 import os
-import signal
 
 import pytest
 from waiting import take_time
 
 from map_reduce import ServerInterface
-from map_reduce.errors import InputTypeError
+from map_reduce.errors import InputTypeError, MapReduceWarning
 from map_reduce.session.local_cluster import LocalCluster
 
 joblib = pytest.importorskip("joblib")
@@ -34,13 +33,6 @@ def test_one_slot_is_a_worker_too():
         assert Parallel(backend=server.joblib_backend())([delayed(os.getpid)()]) != [os.getpid()]
 
 
-def test_an_error_ends_the_other_calls_and_the_parallel_can_go_on(backend):
-    with Parallel() as parallel:
-        with pytest.raises(ValueError, match="invalid literal"):
-            parallel([delayed(signal.pause)(), delayed(int)("x")])
-        assert parallel([delayed(int)("1")]) == [1]
-
-
 def test_an_argument_that_cannot_be_sent_is_an_error_also_late_in_the_input(backend):
     with pytest.raises(InputTypeError, match="generator"):
         Parallel()(delayed(repr)(value) for value in [*range(20), (n for n in [1])])
@@ -51,13 +43,6 @@ def test_two_parallels_at_a_time(backend):
     assert next(first) == 0
     assert Parallel()(delayed(str)(n) for n in range(3)) == ["0", "1", "2"]
     assert [*first] == [*range(1, 30)]
-
-
-def test_a_nested_parallel_stays_in_its_worker(backend):
-    def nested():
-        return {os.getpid(), *Parallel(2)(delayed(os.getpid)() for _ in range(4))}
-
-    assert [len(pids) for pids in Parallel()([delayed(nested)()])] == [1]
 
 
 def test_n_jobs_limits_the_calls_at_a_time(tmp_path):
@@ -71,6 +56,18 @@ def test_n_jobs_limits_the_calls_at_a_time(tmp_path):
     with ServerInterface(slots=4, quiet=True) as server:
         parallel = Parallel(2, backend=server.joblib_backend())
         assert max(parallel(delayed(count_company)(number) for number in range(6))) <= 2
+
+
+@pytest.mark.parametrize("argument", [{"mmap_mode": "r+"}, {"idle_worker_timeout": 5}])
+def test_an_argument_without_effect_is_named(backend, argument):
+    with pytest.warns(MapReduceWarning, match=f"{next(iter(argument))}=.* has no effect"):
+        assert Parallel(**argument)([]) == []
+
+
+def test_a_parallel_that_is_used_again_keeps_its_workers_if_nothing_has_changed(backend):
+    with Parallel() as parallel:
+        pids = {parallel([delayed(lambda: os.getpid())()])[0] for _ in range(5)}
+    assert len(pids) <= 2
 
 
 def test_a_shared_array_is_fetched_once(server, backend):

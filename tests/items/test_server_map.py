@@ -261,3 +261,12 @@ def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(ser
     (items,), arrays = mapping._take_repeated_arrays([itertools.repeat(array, 2)])
     assert arrays[0] is array
     assert list(items) == ["<array>"] * 2
+
+
+def test_the_results_say_whether_anything_has_run(server):
+    results = server.map(abs, [-1, -2])
+    assert "nothing has run yet. Write list(server.map(...))" in repr(results)
+    assert next(results) == 1
+    assert "has begun" in repr(results)
+    results.close()
+    assert ("has ended" in repr(results), [*results]) == (True, [])

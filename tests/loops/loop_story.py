@@ -18,9 +18,11 @@ A, B, C = (Member(Address("127.0.0.1", port), 0) for port in (1, 2, 3))
 class LoopStory:
     """``slots``: of each node. ``orders`` has all that were given so far, with their nodes."""
 
-    def __init__(self, slots, limits=None, *, lease_s=math.inf, length=None, **rules):
+    def __init__(
+        self, slots, limits=None, *, lease_s=math.inf, length=None, workers_max=None, **rules
+    ):
         self.now_s, self.items, self.orders = 0.0, 0, []
-        terms = LoopTerms("loop", TaskRules(**rules), 4, lease_s, length)
+        terms = LoopTerms("loop", TaskRules(**rules), 4, lease_s, length, workers_max)
         if limits is None:
             self.scheduler = BatchScheduler(terms, lambda: self.now_s)
         else:

@@ -56,6 +56,16 @@ def test_nodes_get_batches_by_their_slots_and_the_rest_waits():
     assert story.answered == [1]
 
 
+def test_a_limit_for_workers_holds_for_all_nodes_and_keeps_the_same_workers():
+    story = LoopStory({B: 2}, workers_max=3)
+    assert [node for node, _ in started(story.add(1, 1))] == [B, B]
+    story.scheduler.note_room(A, LoopRoom(2))
+    story.scheduler.note_room(C, LoopRoom(2))
+    assert started(story.add(*[1] * 6)) == [(A, range(2, 3))]
+    assert started(end(story, 0)) == [(B, range(3, 4))]
+    assert [node for node, _ in started(story.lose(B))] == [C, A]
+
+
 def test_later_batches_are_withdrawn_for_an_earlier_one():
     story = LoopStory({A: 1, B: 1})
     story.add(*[1] * 8)

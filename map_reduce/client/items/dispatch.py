@@ -8,12 +8,13 @@ calls can still be cancelled. A batch takes only calls that already wait, so non
 The run leaves out a call that ends its worker or takes too long, and its future gets the reason.
 If workers cannot load a function, the run fails after all earlier calls have ended. The calls of
 that function get the error, and a new run gets the others. Any other failure goes to all running
-futures, and the next batch begins a new run.
+futures, and the next batch begins a new run. Only an initializer that fails breaks the executor.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import sys
 import threading
@@ -21,18 +22,21 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Hashable, Iterator
+from concurrent.futures import BrokenExecutor
 from typing import Any
 
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
+from map_reduce.client.items import interrupts
 from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.pacing import BatchPacer, choose_batch_s
+from map_reduce.client.items.pool_arguments import PoolArguments
 from map_reduce.client.items.queued_calls import CallRange
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.job_warnings import left_out_subject
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.errors import FunctionError, JobCancelledError, TaskTimeoutError, WorkerDiedError
+from map_reduce.errors import FunctionError, JobCancelledError, TaskTimeoutError
 from map_reduce.execution.loops.submitted_calls import count_call_bytes
 from map_reduce.job import Job
 from map_reduce.loops.ledger import ItemOutcomes
@@ -91,15 +95,15 @@ class CallDispatcher:
 
     Args:
         job: has the name and the options of its runs.
-        calls_max: how many calls can run at a time; None: one in each slot.
     """
 
-    def __init__(self, context: LoopContext, job: Job, calls_max: int | None) -> None:
+    def __init__(self, context: LoopContext, job: Job, pool: PoolArguments) -> None:
         self.session = context.session
         self.is_open = True
         self._context = context
         self._job = job
-        self._calls_max = calls_max
+        self._workers_max = pool.workers_max
+        self._go_singly = pool.preparation is not None and bool(pool.preparation.calls_max)
         self._bar = ProgressBar(job.name, context.show_progress)
         self._threads: list[threading.Thread] = []
         self._start_s = self._busy_since_s = 0.0
@@ -114,10 +118,20 @@ class CallDispatcher:
         self._pacers: dict[Hashable, BatchPacer] = {}  # of the queues
         self._running: dict[int, _SentCalls] = {}  # by the numbers of their first items
         self._added = self._ended = 0
-        self._is_all_sent = self._is_aborted = False
+        self._is_all_sent = self._is_interrupted = False
+        self._abort_error: Exception | None = None  # for all calls that run
+        self._broken: BrokenExecutor | None = None
+        self._ctrl_c_count = math.inf  # when the latest call was added
         _DISPATCHERS.add(self)
 
+    @property
+    def has_seen_ctrl_c(self) -> bool:
+        """Whether Ctrl-C was pressed after the latest call was added."""
+        return interrupts.HANDLER.count > self._ctrl_c_count
+
     def check_open(self) -> None:
+        if self._broken is not None:
+            raise type(self._broken)(*self._broken.args)
         if not self.is_open:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
@@ -132,9 +146,11 @@ class CallDispatcher:
             queue.ranges.append((self._added, calls, needs))
             queue.calls += len(calls.calls)
             self._added += len(calls.calls)
+            self._ctrl_c_count = interrupts.HANDLER.count
             if self._has_room():
                 self._can_send.notify()
             if not self._threads:
+                interrupts.watch()
                 self._start_s = time.monotonic()
                 for work in (self._send_all, self._receive_all):
                     thread = threading.Thread(target=work, name="map-reduce-executor", daemon=True)
@@ -151,13 +167,22 @@ class CallDispatcher:
                 dropped += (calls for _, calls, _ in queue.ranges)
                 self._ended += queue.calls
             self._can_send.notify()
+        if not any(one.is_open and one._threads for one in [*_DISPATCHERS]):
+            interrupts.unwatch()
         for calls in dropped:
-            calls.recipient.cancel(calls.first, len(calls.calls))
+            if self._broken is None:
+                calls.recipient.cancel(calls.first, len(calls.calls))
+            elif calls.recipient.begin():
+                calls.fail(self._broken)
 
-    def abort(self) -> None:
-        """Close, and end the running calls too."""
-        self._is_aborted = True
+    def abort(self, error: Exception | None = None) -> None:
+        """Close, and end the running calls too, with this error or as cancelled."""
+        self._abort_error = self._abort_error or error or _describe_stop()
         self.close(cancels=True)
+
+    def interrupt(self) -> None:
+        """End the call that each worker is making. All others are still made."""
+        self._is_interrupted = bool(self._running)
 
     def wait(self) -> None:
         """After ``close``, wait until all futures are done and the run has ended."""
@@ -173,7 +198,7 @@ class CallDispatcher:
             raise
 
     def _has_room(self) -> bool:
-        return len(self._running) < (self._calls_max or BATCHES_PER_SLOT * self._slots)
+        return len(self._running) < BATCHES_PER_SLOT * self._slots
 
     def _send_all(self) -> None:
         while True:
@@ -202,8 +227,12 @@ class CallDispatcher:
             batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
         share = queue.calls // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
         room = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
-        room, ranges, size_bytes = 1 if self._calls_max else room, list[CallRange](), 0
-        while room and queue.ranges and queue.ranges[0][2] == needs:
+        room, ranges, size_bytes = 1 if self._go_singly else room, list[CallRange](), 0
+        end = self._added
+        if self._workers_max == 1:  # a single worker makes the calls in their order
+            others = (other.ranges[0][0] for other in self._queues.values() if other is not queue)
+            end = min(others, default=end)
+        while room and queue.ranges and queue.ranges[0][2] == needs and queue.ranges[0][0] < end:
             number, calls, _ = queue.ranges.popleft()
             if not calls.recipient.begin():
                 queue.calls -= len(calls.calls)
@@ -231,7 +260,8 @@ class CallDispatcher:
         self.session.check_usable()
         calls = [call for one in batch.ranges for call in one.calls]
         with self._run_lock:
-            run = self._run = self._run or LoopRun(self.session, self._job)
+            run = self._run or LoopRun(self.session, self._job, workers_max=self._workers_max)
+            self._run = run
             first = run.items_added
             batch.pacer.note_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
             with self._can_receive:
@@ -246,9 +276,12 @@ class CallDispatcher:
                 if run is None or not self._running:
                     break
             try:
-                if self._is_aborted:
-                    raise JobCancelledError("the call was ended, because its executor was stopped")
-                self._receive(run)
+                if self._abort_error is not None:
+                    raise self._abort_error
+                if self._is_interrupted:
+                    self._interrupt_run(run)
+                else:
+                    self._receive(run)
             except Exception as error:  # noqa: BLE001  no future may be left without an end
                 self._give_up_run(run, error)
         if run is not None and (state := run.finish()) is not None:
@@ -257,17 +290,38 @@ class CallDispatcher:
     def _receive(self, run: LoopRun) -> None:
         arrived = run.receive(TURN_S)
         with self._can_send:
-            self._slots, self._round_trip_s = run.latest.slots, run.latest.round_trip_s
+            self._slots = min(run.latest.slots, self._workers_max or run.latest.slots)
+            self._round_trip_s = run.latest.round_trip_s
             if self._has_room():
                 self._can_send.notify()
         for outcomes in arrived:
-            self._complete(outcomes, run.unpickle(outcomes))
+            values = run.unpickle(outcomes)
+            if values and isinstance(values[0], BrokenExecutor):  # see workers/preparation.py
+                self._broken = values[0]
+                self.abort(values[0])
+                return
+            self._complete(outcomes, values)
 
-    def _give_up_run(self, run: LoopRun, error: Exception) -> None:
+    def _close_run(self, run: LoopRun) -> list[_SentCalls]:
+        """End a run, and return its batches that lack outcomes, the oldest first."""
         with self._run_lock, self._can_send:
             run.close()
             self._run, batches, self._running = None, [*self._running.values()], {}
             self._can_send.notify()
+        return batches
+
+    def _interrupt_run(self, run: LoopRun) -> None:
+        self._is_interrupted = False
+        for place, batch in enumerate(self._close_run(run)):
+            first, *others = batch.list_unanswered()
+            ended = int(place < self._slots)  # the later batches have waited for a worker
+            if ended:
+                self._fail([first.cut(0, 1)], _describe_stop())
+            if rest := [calls for calls in (first.cut(ended), *others) if calls.calls]:
+                self._send(_SentCalls(rest, batch.needs, batch.pacer))
+
+    def _give_up_run(self, run: LoopRun, error: Exception) -> None:
+        batches = self._close_run(run)
         for batch in batches:
             if isinstance(error, FunctionError) and batch.needs.code is not batches[0].needs.code:
                 self._send(_SentCalls(batch.list_unanswered(), batch.needs, batch.pacer))
@@ -299,10 +353,16 @@ class CallDispatcher:
             self._ended += len(calls.calls)
 
 
+def _describe_stop() -> Exception:
+    return JobCancelledError("the call was ended, because its executor was stopped")
+
+
 def _describe_left_out(bad: BadRecord | None) -> Exception:
+    from map_reduce.client.items.deaths import CallWorkerDiedError
+
     if bad is None:
-        return WorkerDiedError("the call has ended its worker process, or has taken too long")
-    kind = TaskTimeoutError if bad.kind == TaskTimeoutError.__name__ else WorkerDiedError
+        return CallWorkerDiedError("the call has ended its worker process, or has taken too long")
+    kind = TaskTimeoutError if bad.kind == TaskTimeoutError.__name__ else CallWorkerDiedError
     return kind(f"the call has failed: {bad.error}")
 
 

@@ -112,7 +112,7 @@ class LoopDriver:
 
     def wait(self) -> None:
         """After :meth:`close`, wait until the nodes know that."""
-        if threading.current_thread() is not self._thread:
+        if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join(END_S_MAX + 1)
 
     def note_room(self, link: NodeLink, room: LoopRoom) -> None:

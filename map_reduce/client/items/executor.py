@@ -10,6 +10,7 @@ import concurrent.futures
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -19,11 +20,13 @@ from typing import Any, ParamSpec, TypeVar
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.items.chunking import keeps_its_items
+from map_reduce.client.items import interrupts
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.context import LoopContext, without_time_limit
 from map_reduce.client.items.dispatch import CallDispatcher
 from map_reduce.client.items.needs import CodeBytes
 from map_reduce.client.items.packing import CallPacker, Definitions, SharedFunction
+from map_reduce.client.items.pool_arguments import PoolArguments, check_map_arguments
 from map_reduce.client.items.queued_calls import CallRange, FutureRecipient, MapRecipient
 from map_reduce.errors import ConfigError, FunctionError, MapReduceError
 from map_reduce.execution.loops.function import LoopFunction
@@ -58,17 +61,26 @@ class ClusterExecutor(concurrent.futures.Executor):
     """Runs calls on all workers. Get one from :meth:`ServerInterface.executor`."""
 
     def __init__(
-        self, context: LoopContext, options: Options, name: str, calls_max: int | None = None
+        self, context: LoopContext, options: Options, name: str, pool: PoolArguments
     ) -> None:
-        self._packer = CallPacker(partial(_pickle_definitions, context.session, name, options))
-        self._dispatcher = CallDispatcher(context, _create_job({}, name, options), calls_max)
+        self._session = context.session
+        self._pool = pool
+        self._create_job = create_job = partial(_create_job, name, options, pool)
+        self._packer = CallPacker(partial(_pickle_definitions, context.session, create_job, pool))
+        self._dispatcher = CallDispatcher(context, create_job({}), pool)
         weakref.finalize(self, _close_in_a_thread, self._dispatcher).atexit = False
+
+    @property
+    def _max_workers(self) -> int:
+        """The size of the pool. Dask and other libraries read it from the standard pools."""
+        return self._pool.workers_max or self._session.capacity()[0]
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)``, with the arguments as they are now.
 
         Raises:
-            RuntimeError: the executor was shut down. Any other error belongs to the future.
+            RuntimeError: the executor was shut down, or its initializer has failed. Any other
+                error belongs to the future.
         """
         self._dispatcher.check_open()
         future: Future[T] = Future()
@@ -86,16 +98,20 @@ class ClusterExecutor(concurrent.futures.Executor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 1,
-        **later_keywords: Any,
+        buffersize: int | None = None,
     ) -> Iterator[T]:
         """Schedule a call for all items at once, and return their results in order.
 
-        Calls travel in batches by their speed, so ``chunksize`` is not needed.
+        Args:
+            chunksize: is only the unit of ``buffersize``. Calls travel in batches by their speed.
+            buffersize: read only so many chunks of items ahead of the results.
         """
-        if later_keywords:
-            return super().map(fn, *iterables, timeout=timeout, **later_keywords)
+        ahead = check_map_arguments(chunksize, buffersize)
         deadline_s = None if timeout is None else time.monotonic() + timeout
         results, rows = MapRecipient(), zip(*iterables, strict=False)
+        if ahead is not None:
+            submitted = (self.submit(fn, *row) for row in rows)
+            return _yield_buffered(deque(islice(submitted, ahead)), submitted, deadline_s)
         at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
         # A generator can change the function's objects between two items.
         has_iterator = any(isinstance(it, Iterator) and type(it) is not repeat for it in iterables)
@@ -128,41 +144,98 @@ class ClusterExecutor(concurrent.futures.Executor):
                 self._dispatcher.add(CallRange(results, number, calls), needs, kind)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Take no more calls. The job ends after the last one, or at Ctrl-C during the wait."""
-        self._dispatcher.close(cancels=cancel_futures)
+        """Take no more calls. The job ends after the last one, or at Ctrl-C during the wait.
+
+        If this is the script's answer to Ctrl-C, the running calls end too.
+        """
+        dispatcher = self._dispatcher
+        follows_ctrl_c = interrupts.is_being_handled() or (
+            cancel_futures and dispatcher.has_seen_ctrl_c
+        )
+        if follows_ctrl_c and not self._pool.handles_ctrl_c:
+            if cancel_futures:
+                dispatcher.abort()
+            elif dispatcher.is_open:
+                dispatcher.interrupt()
+        dispatcher.close(cancels=cancel_futures)
         if wait:
-            self._dispatcher.wait()
+            dispatcher.wait()
+
+    def kill_workers(self) -> None:
+        """Shut down without waiting. Running calls get a ``BrokenProcessPool``, and the others are
+        cancelled."""
+        from concurrent.futures.process import BrokenProcessPool
+
+        self._dispatcher.abort(BrokenProcessPool("the workers of the executor were killed"))
+
+    terminate_workers = kill_workers
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, KeyboardInterrupt):
+        is_exit = isinstance(error, SystemExit) and not self._pool.handles_ctrl_c
+        if isinstance(error, KeyboardInterrupt) or (is_exit and interrupts.is_being_handled()):
             self._dispatcher.abort()
         self.shutdown()
 
+    def _is_outdated(self) -> bool:
+        """Whether anything has changed that its functions have taken along to the workers."""
+        try:
+            return any(
+                pickle_functions(self._create_job(definitions), private=self._session.is_private)
+                != code.data
+                for definitions, code in self._packer.list_bundles()
+            )
+        except FunctionError:  # a call that needs this function reports it
+            return True
 
-def _create_job(definitions: Definitions, name: str, options: Options) -> Job:
-    loop = LoopFunction(partial(run_call, definitions), StepLabel(1, "submit()"))
+
+def _yield_buffered(
+    ahead: deque[Future[T]], later: Iterator[Future[T]], deadline_s: float | None
+) -> Iterator[T]:
+    """Yield the results in order, and submit a call for each. An early end cancels the others."""
+    try:
+        while ahead:
+            ahead += islice(later, 1)
+            ahead[0].exception(None if deadline_s is None else deadline_s - time.monotonic())
+            yield ahead.popleft().result()
+    finally:
+        for future in ahead:
+            future.cancel()
+
+
+def _create_job(name: str, options: Options, pool: PoolArguments, definitions: Definitions) -> Job:
+    function: Callable[[Any], Any] = partial(run_call, definitions)
+    if pool.preparation is not None:
+        from map_reduce.workers.preparation import PreparedCalls
+
+        function = PreparedCalls(function, pool.preparation)
+    loop = LoopFunction(function, StepLabel(1, "submit()"))
     return Job(loop, loop, None, name, options)
 
 
 def _pickle_definitions(
-    session: Session, name: str, options: Options, definitions: Definitions, function: object
+    session: Session,
+    create_job: Callable[[Definitions], Job],
+    pool: PoolArguments,
+    definitions: Definitions,
+    function: object,
 ) -> CodeBytes:
     """``function`` is checked for packages; the others are arguments, which may never be called."""
     try:
-        return pickle_code(session, _create_job(definitions, name, options), function)[0]
+        return pickle_code(session, create_job(definitions), function)[0]
     except FunctionError:
-        _name_unpicklable(definitions)
+        for value in filter(callable, definitions.values()):
+            _check_picklable(value, getattr(value, "__name__", "the function"))
+        if pool.preparation is not None and pool.preparation.initializer is not None:
+            _check_picklable(pool.preparation.initializer, "the initializer with its initargs")
         raise
 
 
-def _name_unpicklable(definitions: Definitions) -> None:
-    """Raise FunctionError for the first function or class that cannot be sent."""
-    for value in filter(callable, definitions.values()):
-        try:
-            pickle_functions(Job(partial(value), max))
-        except FunctionError as error:
-            name = getattr(value, "__name__", "the function")
-            raise FunctionError(f"{name}{str(error).removeprefix('map')}") from error.__cause__
+def _check_picklable(function: Callable[..., Any], name: str) -> None:
+    """Raise FunctionError if a function or class cannot be sent."""
+    try:
+        pickle_functions(Job(partial(function), max))
+    except FunctionError as error:
+        raise FunctionError(f"{name}{str(error).removeprefix('map')}") from error.__cause__
 
 
 def _kind_of(function: Any) -> str:

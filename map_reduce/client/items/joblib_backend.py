@@ -10,8 +10,15 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBacken
 
 from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.executor import ClusterExecutor
-from map_reduce.errors import ConfigError
+from map_reduce.client.items.pool_arguments import check_pool_arguments
 from map_reduce.job import Options
+from map_reduce.util.user_warnings import warn
+
+_FOR_JOBLIB = ("prefer", "require", "verbose", "context")
+"""Arguments that joblib has acted on, or that it adds by itself."""
+
+_HONOURED = {"max_nbytes": (None, 1 << 20), "mmap_mode": (None, "r", "c"), "temp_folder": (None,)}
+"""The values of joblib's arguments for large arrays that agree with how these travel."""
 
 
 class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
@@ -21,7 +28,7 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
     """
 
     default_n_jobs = -1
-    supports_retrieve_callback = True
+    supports_retrieve_callback = supports_inner_max_num_threads = True
 
     def __init__(self, context: LoopContext, options: Options, **keywords: Any) -> None:
         super().__init__(**keywords)
@@ -30,7 +37,7 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
-            raise ConfigError("n_jobs is 0; it is a number of calls at a time, or -1 for all slots")
+            raise ValueError("n_jobs is 0; it is a number of calls at a time, or -1 for all slots")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
         self._context.session.check_usable()
@@ -40,7 +47,11 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
         """Hand over to a backend for this ``Parallel`` alone, since several can run at a time."""
         own = _BackendOfParallel(
-            context=self._context, options=self._options, nesting_level=self.nesting_level
+            context=self._context,
+            options=self._options,
+            nesting_level=self.nesting_level,
+            inner_max_num_threads=self.inner_max_num_threads,
+            **self.backend_kwargs,
         )
         raise FallbackToBackend(own)
 
@@ -50,14 +61,31 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
 
     def _new_executor(self) -> ClusterExecutor:
         """It starts nothing before its first call."""
-        return ClusterExecutor(self._context, self._options, "joblib", self._calls_max)
+        return ClusterExecutor(self._context, self._options, "joblib", self._pool)
 
-    def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
-        self.parallel = parallel
+    def configure(self, n_jobs: int = -1, parallel: Any = None, **given: Any) -> int:
+        self.parallel, given = parallel, {**self.backend_kwargs, **given}
         effective = self.effective_n_jobs(n_jobs)
-        self._calls_max = None if n_jobs == -1 else effective
+        self._pool = check_pool_arguments(
+            None if n_jobs == -1 else effective,
+            None,
+            given.pop("initializer", None),
+            given.pop("initargs", ()),
+            given.pop("maxtasksperchild", None),
+            given.pop("inner_max_num_threads", self.inner_max_num_threads),
+        )
+        for name, value in given.items():
+            if name not in _FOR_JOBLIB and value not in _HONOURED.get(name, ()):
+                why = ", which gives each call its own copy of an array" * (name in _HONOURED)
+                warn(f"{name}={value!r} has no effect with server.joblib_backend(){why}")
         self._executor = self._new_executor()
         return effective
+
+    def start_call(self) -> None:
+        """Let a ``Parallel`` that is used again keep its workers only if their globals are ours."""
+        if self._executor._is_outdated():
+            self._executor.shutdown()
+            self._executor = self._new_executor()
 
     def submit(self, func: Callable[[], Any], callback: Any = None) -> Future[Any]:
         try:

@@ -133,6 +133,11 @@ class CallPacker:
             definitions = {**function.definitions, **pickler.definitions}
             return (function.packed, packed), self._find_needs(definitions, call[0], shared)
 
+    def list_bundles(self) -> list[tuple[Definitions, CodeBytes]]:
+        """Return the definitions that later calls would use, each with its pickle."""
+        with self._lock:
+            return [(bundle.definitions, bundle.code) for bundle in self._bundles.values()]
+
     def _keep_function(
         self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]
     ) -> bytes | str:

@@ -111,10 +111,7 @@ class MapRecipient:
                     yield from outcomes
                     continue
                 for outcome in outcomes:
-                    value, is_error = _open_outcome(outcome)
-                    if is_error:
-                        raise value
-                    yield value
+                    yield _get_result(outcome)  # no variable keeps it alive
         finally:
             with self._changed:
                 self._is_left, self._outcomes = True, {}
@@ -129,6 +126,13 @@ class MapRecipient:
             return self._outcomes.pop(first)
 
 
+def _get_result(outcome: CallOutcome | BaseException) -> Any:
+    value, is_error = _open_outcome(outcome)
+    if is_error:
+        raise value
+    return value
+
+
 def _open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
     """Return the result or the exception of a call, and whether it is an exception."""
     if type(outcome) is not tuple:
@@ -136,7 +140,7 @@ def _open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
     data, traceback = outcome
     try:
         value, is_error = unpickle(data), bool(traceback)
-    except Exception as error:  # noqa: BLE001  a user's class can raise anything
+    except (Exception, SystemExit) as error:  # noqa: BLE001  a user's class can raise anything
         value = UserCodeError(f"the outcome of the call cannot be unpickled here: {error!r}")
         value.__cause__, is_error = error, True
     if traceback:

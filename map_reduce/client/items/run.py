@@ -52,6 +52,7 @@ class LoopRun:
         limits: for its calls, if it has any. Then each batch must have one item.
         length: the number of items, if it is known.
         avoided: nodes that get no items.
+        workers_max: how many batches can run at a time on all nodes together.
 
     Attributes:
         latest: what the loop's scheduler has said last.
@@ -65,6 +66,7 @@ class LoopRun:
         limits: CallLimits | None = None,
         length: int | None = None,
         avoided: Collection[Member] = (),
+        workers_max: int | None = None,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -78,7 +80,9 @@ class LoopRun:
         rules = make_task_rules(job.options, tuple(sorted(avoided)))
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
-        terms = LoopTerms(self.id, rules, session.cluster.attempts_max, lease_s, length)
+        terms = LoopTerms(
+            self.id, rules, session.cluster.attempts_max, lease_s, length, workers_max
+        )
         self._scheduler = _create_scheduler(terms, limits)
         self.latest = RunNews(batches_wanted=self._scheduler.batches_wanted)
         owner, title = session.certificate_name or user_name(), make_title(job.name, ())

@@ -125,6 +125,8 @@ def _failed(error: BaseException, problem: str = "") -> CallOutcome:
     text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next))
     if problem:
         data = pickle.dumps(UserCodeError(f"{problem} ({format_error(error)})"))
+    elif isinstance(error, KeyboardInterrupt):
+        data = pickle.dumps(KeyboardInterrupt(*map(str, error.args)))
     elif isinstance(error, SystemExit):
         is_plain = isinstance(error.code, int | None)
         data = pickle.dumps(SystemExit(error.code if is_plain else str(error)))

@@ -29,6 +29,9 @@ CHILDREN_MAX = 16
 class Leftovers:
     """Compares a process with its state before its job began."""
 
+    demanded = ""
+    """The reason, if the job itself wants this process to be replaced after the present task."""
+
     def __init__(self) -> None:
         self._streams = [file_identity(descriptor) for descriptor in range(3)]
         self._descriptor = _lowest_free_descriptor()
@@ -40,6 +43,8 @@ class Leftovers:
             concurrency: of the task's calls. Each can keep a thread and a connection.
         """
         signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
+        if self.demanded:
+            return self.demanded
         if [file_identity(descriptor) for descriptor in range(3)] != self._streams:
             return "standard input, output or error was closed or replaced"
         if PROCESS.holds_values:

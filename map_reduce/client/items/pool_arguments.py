@@ -1,0 +1,87 @@
+"""Checks the arguments that an executor shares with ``ProcessPoolExecutor``, with its errors."""
+
+from __future__ import annotations
+
+import operator
+import signal
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from map_reduce.workers.preparation import Preparation
+
+
+class PoolArguments(NamedTuple):
+    """What an executor asks of its workers.
+
+    Attributes:
+        preparation: None if they need none.
+        handles_ctrl_c: whether the initializer names ``SIGINT``, which is the way to let the calls
+            of a standard pool outlast Ctrl-C.
+    """
+
+    workers_max: int | None = None
+    preparation: Preparation | None = None
+    handles_ctrl_c: bool = False
+
+
+def check_pool_arguments(
+    max_workers: int | None,
+    mp_context: Any,
+    initializer: Callable[..., object] | None,
+    initargs: Iterable[Any],
+    max_tasks_per_child: int | None,
+    threads: int | None = None,
+) -> PoolArguments:
+    """Return the arguments as the executor needs them. Raises TypeError or ValueError."""
+    if max_workers is not None and (max_workers := operator.index(max_workers)) <= 0:
+        raise ValueError("max_workers must be greater than 0")
+    if initializer is not None and not callable(initializer):
+        raise TypeError("initializer must be a callable")
+    if max_tasks_per_child is not None:
+        if not isinstance(max_tasks_per_child, int):
+            raise TypeError("max_tasks_per_child must be an integer")
+        if max_tasks_per_child <= 0:
+            raise ValueError("max_tasks_per_child must be >= 1")
+    if mp_context is not None:
+        _check_context(mp_context)
+    if initializer is None and max_tasks_per_child is None and threads is None:
+        return PoolArguments(max_workers)
+    from map_reduce.workers.preparation import Preparation
+
+    bound = None if initializer is None else partial(initializer, *initargs)
+    preparation = Preparation(bound, max_tasks_per_child, threads)
+    return PoolArguments(max_workers, preparation, bound is not None and _names_sigint(bound))
+
+
+def _check_context(context: Any) -> None:
+    """Workers have what people choose a start method for: the script's globals, as with "fork",
+    and none of its threads and locks, as with "spawn"."""
+    if not hasattr(context, "get_start_method"):
+        raise TypeError("mp_context must be a context, as multiprocessing.get_context() returns it")
+    if not context.Process.__module__.startswith("multiprocessing."):
+        warn(
+            "the Process class of mp_context is not used, because the nodes start the workers; "
+            "prepare them with initializer= instead"
+        )
+
+
+def _names_sigint(initializer: partial[object]) -> bool:
+    names = getattr(getattr(initializer.func, "__code__", None), "co_names", ())
+    return "SIGINT" in names or any(value is signal.SIGINT for value in initializer.args)
+
+
+def check_map_arguments(chunksize: int, buffersize: int | None) -> int | None:
+    """Return how many calls can be ahead of the loop over the results; None: all."""
+    if isinstance(chunksize, int) and chunksize < 1:  # released versions accept it
+        warn("chunksize must be >= 1; leave it out, since calls travel in batches by their speed")
+    if buffersize is None:
+        return None
+    if not isinstance(buffersize, int):
+        raise TypeError("buffersize must be an integer or None")
+    if buffersize < 1:
+        raise ValueError("buffersize must be None or > 0")
+    return buffersize * max(1, chunksize)

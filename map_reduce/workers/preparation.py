@@ -1,0 +1,79 @@
+"""Prepares the processes of an executor for its calls, and counts the calls of each."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from map_reduce.util.environment import THREAD_VARIABLES
+from map_reduce.util.user_warnings import warn
+from map_reduce.workers.child.leftovers import Leftovers
+from map_reduce.workers.per_worker import TIMEOUT_S_MAX, PerWorker
+
+
+class Preparation(NamedTuple):
+    """What an executor asks of each of its processes.
+
+    Attributes:
+        calls_max: after so many calls, the process is replaced. Each batch must have one call.
+        threads: the limit for numeric libraries.
+    """
+
+    initializer: Callable[[], object] | None = None
+    calls_max: int | None = None
+    threads: int | None = None
+
+
+class PreparedCalls:
+    """Makes calls in a prepared process. If the initializer fails, the outcome of each is a
+    ``BrokenProcessPool``."""
+
+    def __init__(self, run_call: Callable[[Any], Any], preparation: Preparation) -> None:
+        self._run_call = run_call
+        self._preparation = preparation
+        self._error: Exception | None = None
+        self._calls = 0
+
+    def __call__(self, call: Any) -> Any:
+        if not self._calls:
+            if self._preparation.threads is not None:
+                _limit_threads(self._preparation.threads)
+            if self._preparation.initializer is not None:
+                # Its time counts for no call, and the node keeps a process that it has set up.
+                self._error = PerWorker(self._initialize, TIMEOUT_S_MAX)()
+        self._calls += 1
+        if self._calls == self._preparation.calls_max:
+            Leftovers.demanded = "it has made as many calls as max_tasks_per_child allows"
+        return self._run_call(call) if self._error is None else self._error
+
+    def _initialize(self) -> Exception | None:
+        assert self._preparation.initializer is not None
+        try:
+            self._preparation.initializer()
+        except BaseException as error:  # noqa: BLE001  user code can raise anything
+            from concurrent.futures.process import BrokenProcessPool
+
+            frames = error.__traceback__ and error.__traceback__.tb_next
+            lines = traceback.format_exception(type(error), error, frames)
+            text = "".join(lines).rstrip()
+            return BrokenProcessPool(f"the initializer has failed in a worker:\n{text}")
+        return None
+
+
+def _limit_threads(threads: int) -> None:
+    """Limit the libraries that are loaded already, and those that will be."""
+    is_change = any(os.environ.get(name) != str(threads) for name in THREAD_VARIABLES)
+    os.environ.update(dict.fromkeys((*THREAD_VARIABLES, "NUMBA_NUM_THREADS"), str(threads)))
+    try:
+        from threadpoolctl import threadpool_limits
+    except ImportError:
+        if is_change and "numpy" in sys.modules:
+            warn(
+                "inner_max_num_threads does not reach NumPy, which the workers have loaded "
+                "already; run pip install threadpoolctl on their machines"
+            )
+    else:
+        threadpool_limits(threads)
