@@ -35,6 +35,7 @@ from pathlib import Path
 import psutil
 import pytest
 import real_time
+import systems
 from hypothesis import HealthCheck, settings
 from waiting import eventually
 
@@ -234,6 +235,7 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
         patch.setenv("MAP_REDUCE_TOKEN_FILE", str(folder / "token"))
         patch.setenv("XDG_STATE_HOME", str(folder / "state"))
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
+        patch.setenv("LOCALAPPDATA", str(folder / "local"))
         patch.setenv("AWS_EC2_METADATA_DISABLED", "true")  # no cloud is asked for credentials
         patch.setenv("NO_GCE_CHECK", "true")
         patch.setenv("NETRC", os.devnull)
@@ -278,6 +280,7 @@ _FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(real_time, real_time.NAME)
+    config.pluginmanager.register(systems, "systems")
     if config.pluginmanager.hasplugin("xdist"):
         config.pluginmanager.import_plugin("by_file")
 

@@ -2,13 +2,15 @@
 
 It removes what ``os``, ``socket`` and other modules have only on Linux, hides ``/proc``, and sets
 ``sys.platform`` to "darwin". Modules of the standard library that look at the system when they are
-imported are imported first.
+imported are imported first. So is psutil, which works on a Mac, and therefore still sees ``/proc``.
 """
 
 import asyncio
 import concurrent.futures
 import ctypes
+import fcntl
 import logging
+import mmap
 import multiprocessing.connection
 import multiprocessing.util
 import os
@@ -24,8 +26,11 @@ import sys
 import sysconfig
 import tempfile
 import time
+import types
 import uuid
 from typing import Any
+
+import psutil
 
 IMPORTED_FIRST = (
     asyncio,
@@ -42,7 +47,11 @@ IMPORTED_FIRST = (
 )
 LINUX_ONLY = {
     os: "memfd_create waitid sched_getaffinity sched_setaffinity posix_fallocate fdatasync "
-    "pidfd_open copy_file_range eventfd splice pipe2 setresuid setresgid getrandom",
+    "pidfd_open copy_file_range eventfd splice pipe2 setresuid setresgid getrandom "
+    "posix_fadvise O_TMPFILE O_PATH getxattr listxattr",
+    fcntl: "F_SETLEASE F_GETLEASE F_SETSIG F_SETPIPE_SZ F_GETPIPE_SZ F_ADD_SEALS",
+    mmap: "MADV_HUGEPAGE MAP_POPULATE",
+    psutil.Process: "rlimit cpu_affinity cpu_num ionice io_counters memory_maps",
     socket: "SOCK_CLOEXEC SOCK_NONBLOCK MSG_CMSG_CLOEXEC SO_PEERCRED TCP_USER_TIMEOUT TCP_INFO "
     "TCP_QUICKACK TCP_DEFER_ACCEPT TCP_KEEPIDLE",
     select: "epoll",
@@ -51,11 +60,18 @@ LINUX_ONLY = {
     signal: "pidfd_send_signal SIGPWR SIGSTKFLT",
 }
 EVENTS = ("open", "os.listdir", "os.scandir")
-stat = os.stat
+stat, setrlimit, getrusage = os.stat, resource.setrlimit, resource.getrusage
+
+
+def is_called_by_psutil() -> bool:
+    frame = sys._getframe()
+    while frame.f_code.co_filename == __file__ or frame.f_code.co_filename.startswith("<frozen"):
+        frame = frame.f_back
+    return frame.f_globals.get("__package__") == "psutil"
 
 
 def look(event: str, arguments: tuple[object, ...]) -> None:
-    if event in EVENTS and str(arguments[0]).startswith("/proc"):
+    if event in EVENTS and str(arguments[0]).startswith("/proc") and not is_called_by_psutil():
         raise FileNotFoundError(2, "No such file or directory", arguments[0])
 
 
@@ -64,11 +80,25 @@ def stat_without_proc(path: Any, **options: Any) -> os.stat_result:
     return stat(path, **options)
 
 
+def setrlimit_without_memory(kind: int, limits: tuple[int, int]) -> None:
+    if kind not in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
+        setrlimit(kind, limits)
+
+
+def getrusage_in_bytes(who: int) -> resource.struct_rusage:
+    usage = getrusage(who)
+    return resource.struct_rusage((*usage[:2], usage.ru_maxrss * 1024, *usage[3:]))
+
+
 sysconfig.get_config_vars()
 for module, names in LINUX_ONLY.items():
     for name in names.split():
         if hasattr(module, name):
             delattr(module, name)
 os.stat = stat_without_proc
+resource.setrlimit, resource.getrusage = setrlimit_without_memory, getrusage_in_bytes
+sys.modules["_scproxy"] = proxies = types.ModuleType("_scproxy")  # urllib imports it on a Mac
+proxies._get_proxies = dict
+proxies._get_proxy_settings = lambda: {"exclude_simple": False}
 sys.addaudithook(look)
 sys.platform = "darwin"
