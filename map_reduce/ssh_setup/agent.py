@@ -51,6 +51,9 @@ END_S_MAX = 20.0
 POLL_S = 0.05
 LOG_BYTES_MAX = 10 << 20
 
+KERNEL_SOURCES = "map_reduce/_kernel_sources"
+"""Where an installed package has the files of ``native/``; ``setup.py`` puts them there."""
+
 IS_COMPILED = "from map_reduce.util.native import compiled; print(compiled is not None)"
 
 
@@ -287,7 +290,8 @@ class HostAgent:
 
     def _compile(self, prefix: Path, packages: Path) -> bool:
         """Build the compiled part, if its source was sent and this host has a compiler."""
-        sources, compiler = sorted(prefix.glob("native/*.c")), shutil.which("cc")
+        sources = sorted(packages.glob(f"{KERNEL_SOURCES}/*.c"))
+        compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if not sources or compiler is None:
             return False
         target = packages / "map_reduce" / f"_kernel{sysconfig.get_config_var('EXT_SUFFIX')}"

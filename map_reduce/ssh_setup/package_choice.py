@@ -23,6 +23,7 @@ from map_reduce.ssh_setup.planning import HostPlatform
 from map_reduce.ssh_setup.requirements import (
     OWN_NAME,
     fetch_one_wheel,
+    fetch_wheels,
     installed_packages,
     is_like_this_machine,
     normalize_name,
@@ -47,7 +48,7 @@ PackageNeed = tuple[str, Requirement]
 def find_dependencies(platform: HostPlatform) -> dict[str, Distribution]:
     """Return the installed packages that this library needs, without those of extras."""
     installed, found = installed_packages(), {}
-    for _, requirement in _trace_needs("", installed, _describe_markers(platform)):
+    for _, requirement in _trace_needs("", installed, platform.markers()):
         if (name := normalize_name(requirement.name)) in installed:
             found[name] = installed[name]
         elif not requirement.marker:  # with one, it is for other systems
@@ -83,7 +84,7 @@ class PackageChoice:
         self.chosen: dict[str, Distribution | Path] = {}
         self.notes: list[str] = []
         self._platform, self._downloads = platform, downloads
-        self._markers = _describe_markers(platform)
+        self._markers = platform.markers()
         self._installed = installed_packages()
         self._fetched = {name: _open_wheel(wheel) for name, wheel in fetched.items()}
         self._required = {OWN_NAME, *dependencies, *fetched}
@@ -96,13 +97,16 @@ class PackageChoice:
             if not here or not here <= self._installed.keys():
                 continue
             needs = [*_trace_needs(extra, self._installed | self._fetched, self._markers)]
-            obstacles = [*self._find_conflicts(needs), *self._find_missing(needs)]
+            obstacles = [*self._find_conflicts(needs)]
             if not obstacles:
-                sources, obstacles = self._find_sources(_name_needed(needs) - self._required)
+                wheels, obstacles = self._fetch_missing(needs, f"extra-{extra}")
+            if not obstacles:
+                names = _name_needed(needs) & self._installed.keys()
+                sources, obstacles = self._find_sources(names - self._required)
             if obstacles:
                 self.notes.append(f"the extra {extra} is not sent: {obstacles[0]}")
             else:
-                self.chosen |= sources
+                self.chosen = {**wheels, **self.chosen, **sources}
                 sent.append(extra)
         if sent:
             self.notes.append(f"the nodes get the extras {', '.join(sent)}")
@@ -117,8 +121,11 @@ class PackageChoice:
                 obstacles.append(conflict)
             else:
                 here = [*_read_needs(self._installed[name], "", {})]
-                self.notes += self._find_missing(need for need in needs if need[1] not in here)
-        self.chosen, unavailable = self._find_sources(names)
+                wheels, lacks = self._fetch_missing([n for n in needs if n[1] not in here], name)
+                self.chosen |= wheels
+                self.notes += lacks
+        sources, unavailable = self._find_sources(names)
+        self.chosen |= sources
         self.notes += [f"not sent: {obstacle}" for obstacle in obstacles + unavailable]
         if Path(sys.prefix, "conda-meta").exists():
             self.notes.append("not sent: conda's programs and libraries that are not for Python")
@@ -142,11 +149,35 @@ class PackageChoice:
                     f"{other.version}; {cure}"
                 )
 
-    def _find_missing(self, needs: Iterable[PackageNeed]) -> Iterator[str]:
-        for owner, need in needs:
-            name = normalize_name(need.name)
-            if name not in self._installed and name not in self._required:
-                yield f"{owner} needs {name} on the hosts only; add {name} to --requirements"
+    def _fetch_missing(
+        self, needs: Iterable[PackageNeed], title: str
+    ) -> tuple[dict[str, Path], list[str]]:
+        """Return wheels for the needs that only the hosts have, or the reasons why there are none.
+
+        The wheels are kept under this title.
+        """
+        known = {*self._installed, *self._required}
+        missing = [(owner, need) for owner, need in needs if normalize_name(need.name) not in known]
+        if not missing:
+            return {}, []
+        wanted = sorted({str(need).partition(";")[0].strip() for _, need in missing})
+        try:
+            found = fetch_wheels(self._platform, wanted, None, self._downloads / "needs" / title)
+        except HostError:
+            owners, names = sorted({owner for owner, _ in missing}), sorted(_name_needed(missing))
+            return {}, [
+                f"{', '.join(owners)} needs {', '.join(names)} on the hosts only, and pip cannot "
+                "get that; check the package index, or add a wheel to --requirements"
+            ]
+        wheels = {name: wheel for name, wheel in found.items() if name not in self._required}
+        conflicts = [
+            *self._find_conflicts(
+                (name, need)
+                for name, wheel in wheels.items()
+                for need in _read_needs(_open_wheel(wheel), "", self._markers)
+            )
+        ]
+        return ({}, conflicts) if conflicts else (wheels, [])
 
     def _find_sources(self, names: set[str]) -> tuple[dict[str, Distribution | Path], list[str]]:
         """Return the sources of these packages, and the reason for each one that has none."""
@@ -174,11 +205,6 @@ class PackageChoice:
             return fetch_one_wheel(self._platform, name, package.version, self._downloads)
         except HostError as error:
             return f"{title} {kind}, and {error}"
-
-
-def _describe_markers(platform: HostPlatform) -> dict[str, str]:
-    system = {"sys_platform": platform.system, "platform_system": platform.system.title()}
-    return {**system, "platform_machine": platform.machine}
 
 
 def _read_needs(

@@ -44,6 +44,11 @@ class HostPlatform(NamedTuple):
         same_kind = self[:2] == other[:2] and bool(self.glibc) == bool(other.glibc)
         return same_kind and self.glibc >= other.glibc
 
+    def markers(self) -> dict[str, str]:
+        """Return the values that conditions in requirements have on this platform."""
+        system = {"sys_platform": self.system, "platform_system": self.system.title()}
+        return {**system, "platform_machine": self.machine}
+
     def wheel_tags(self) -> list[str]:
         """Return the platforms of the wheels that fit, the best first."""
         if not self.glibc:

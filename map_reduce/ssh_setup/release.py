@@ -8,9 +8,7 @@ name from reading the files; the slow packing waits until a host lacks that rele
 from __future__ import annotations
 
 import hashlib
-import importlib.metadata
 import io
-import json
 import sysconfig
 import zipfile
 import zlib
@@ -18,9 +16,9 @@ from collections.abc import Mapping
 from importlib.metadata import Distribution
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import unquote
 
 from map_reduce._version import PYTHON, VERSION, digest_code
+from map_reduce.ssh_setup.agent import KERNEL_SOURCES
 from map_reduce.ssh_setup.package_choice import PackageChoice, can_copy, find_dependencies
 from map_reduce.ssh_setup.planning import HostPlatform
 from map_reduce.ssh_setup.requirements import OWN_NAME, fetch_wheels, installed_versions
@@ -140,28 +138,17 @@ def _list_library() -> Contents:
         for path in PACKAGE.rglob("*")
         if path.is_file()
         and path.suffix != ".pyc"
+        and not path.name.startswith(".")  # such as .DS_Store, which the Finder changes at any time
         and (path.suffix != ".so" or path.name.endswith(own_suffix))
     }
+    if (PACKAGE.parent / "native" / "kernel.c").exists():  # a clone has them beside the package
+        files |= {f"{KERNEL_SOURCES}/{p.name}": p for p in PACKAGE.parent.glob("native/*.[ch]")}
     stem = f"{OWN_NAME}-{VERSION}"
-    for path in _find_native_sources():  # for hosts that must compile them
-        files[f"{stem}.data/data/native/{path.name}"] = path
     texts = {
         "METADATA": f"Metadata-Version: 2.1\nName: map-reduce\nVersion: {VERSION}\n",
         "entry_points.txt": "[console_scripts]\nmap-reduce = map_reduce.cli:main\n",
     }
     return files | {f"{stem}.dist-info/{name}": text.encode() for name, text in texts.items()}
-
-
-def _find_native_sources() -> list[Path]:
-    """Look beside the package, and in the clone from which pip has installed it."""
-    origin = importlib.metadata.distribution(OWN_NAME).read_text("direct_url.json")
-    clones = [PACKAGE.parent]
-    if origin and (url := json.loads(origin)["url"]).startswith("file:///"):
-        clones.append(Path(unquote(url.removeprefix("file://"))))
-    for clone in clones:
-        if (clone / "native" / "kernel.c").exists():
-            return [*(clone / "native").glob("*.[ch]")]
-    return []
 
 
 def _write_wheel(wheel: Path, files: Contents) -> Path:

@@ -33,7 +33,23 @@ _LOCAL_PACKAGE = re.compile(
     r"^[ \t]*(?:(?:-e|--editable)[ =]*)?(?:[./]|\w[\w.-]*(?:/|\.whl\b|\.tar\.gz\b)|file:)|@ *file:",
     re.MULTILINE,
 )
+_PROJECT_AT_ADDRESS = re.compile(r"^(?:(?:-e|--editable)[ =]*)?(?:\w[^@]*@ *)?\w[\w+]*://")
+_INDEX_OPTION = re.compile(r"-[if]|--(?:(?:extra-)?index-url|find-links|no-index|trusted-host)")
 _CONFLICTING_PIN = re.compile(r"\(constraint\) (\S+)")
+
+_PIP_WITH_MARKERS = """
+import sys
+sys.path[:] = filter(None, sys.path)
+import runpy
+from pip._vendor.packaging.markers import Marker
+evaluate = Marker.evaluate
+Marker.evaluate = lambda self, environment=None, *others, **named: evaluate(
+    self, dict(environment or (), **%r), *others, **named
+)
+runpy.run_module("pip", run_name="__main__", alter_sys=True)
+"""
+"""pip chooses wheels by ``--platform``, but judges conditions such as ``sys_platform == "linux"``
+by the machine on which it runs, and has no flag to change that."""
 
 
 class PipError(HostError):
@@ -141,6 +157,8 @@ def fetch_wheels(
         with tempfile.TemporaryDirectory(dir=downloads) as scratch:
             start = requirements.parent if requirements else Path(scratch)
             wheels = _resolve(platform, arguments, installed, Path(scratch), start)
+            if not is_like_this_machine(platform):
+                _build_projects(platform, text, wheels, start)
             _keep_only(wheels, kept)
     found = {normalize_name(path.name.partition("-")[0]): path for path in kept.glob("*.whl")}
     found.pop(OWN_NAME, None)
@@ -185,6 +203,36 @@ def _resolve(
             return wheels
 
 
+def _build_projects(platform: HostPlatform, text: str, wheels: Path, start: Path) -> None:
+    """Add wheels of the folders, archives and repositories that requirements name, because ``pip
+    download`` gets only their dependencies.
+
+    Raises:
+        HostError: one of them cannot be built, or has compiled code.
+    """
+    joined = text.replace("\\\n", "").splitlines()
+    lines = [re.sub(r"(?:^|\s)#.*", "", line).strip() for line in joined]
+    projects = [
+        line
+        for line in lines
+        if (_LOCAL_PACKAGE.search(line) or _PROJECT_AT_ADDRESS.match(line)) and ".whl" not in line
+    ]
+    if not projects:
+        return
+    built = Path(tempfile.mkdtemp(dir=wheels.parent))
+    listing = built.with_suffix(".txt")
+    listing.write_text("\n".join([*filter(_INDEX_OPTION.match, lines), *projects]), "utf-8")
+    _run_pip(platform, ["wheel", "--no-deps", f"--wheel-dir={built}", "-r", str(listing)], start)
+    for wheel in built.glob("*.whl"):
+        if not wheel.name.endswith("-any.whl"):
+            raise HostError(
+                f"{wheel.name.partition('-')[0]} has compiled code, which this machine cannot "
+                f"build for Linux on {platform.machine}; name a wheel for the hosts in the "
+                "requirements"
+            )
+        os.replace(wheel, wheels / wheel.name)
+
+
 def _write_placeholder(folder: Path) -> None:
     """Write an empty wheel of this library with its extras, for packages that depend on it."""
     own = importlib.metadata.distribution(OWN_NAME)
@@ -209,9 +257,11 @@ def _download_to(wheels: Path, platform: HostPlatform) -> list[str]:
 def _run_pip(platform: HostPlatform, arguments: Sequence[str], start: Path) -> None:
     if find_spec("pip") is None:
         raise HostError("the packages need pip on this machine; run python -m ensurepip here")
+    is_alike = is_like_this_machine(platform)
+    pip = ["-m", "pip"] if is_alike else ["-c", _PIP_WITH_MARKERS % platform.markers()]
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "pip", *arguments, "--no-input", "--disable-pip-version-check"],
+            [sys.executable, *pip, *arguments, "--no-input", "--disable-pip-version-check"],
             cwd=start,
             input=b"",
             capture_output=True,

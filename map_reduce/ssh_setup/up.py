@@ -215,8 +215,8 @@ class Rollout:
             if not fleet.request(name, "install", wheels, release=setup.release):
                 fleet.say(
                     name,
-                    "has no compiled part, so jobs are slower there; install map-reduce here "
-                    "from a clone, and give the host a C compiler and Python's headers",
+                    "has no compiled part, so jobs are slower there; give the host a C compiler "
+                    "and Python's headers before the next upgrade",
                 )
         if plan.copy_certificates:
             fleet.say(name, "copying certificates")

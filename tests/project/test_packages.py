@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce._version import describe_this_build
+from map_reduce.ssh_setup.agent import KERNEL_SOURCES
 
 pytestmark = pytest.mark.long
 
@@ -108,8 +109,12 @@ def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
     assert {path.parts[0] for path in files} == {"map_reduce", info.name}
     page = Path("map_reduce", "client", "dashboard", "page")
     assert {path.name for path in files if path.parent == page} == set(os.listdir(ROOT / page))
+    sources = Path(KERNEL_SOURCES)
+    assert {*os.listdir(wheel / sources)} == {path.name for path in ROOT.glob("native/*.[ch]")}
     package = {
-        path.suffix for path in files if path.parts[0] == "map_reduce" and path.parent != page
+        path.suffix
+        for path in files
+        if path.parts[0] == "map_reduce" and path.parent not in (page, sources)
     }
     assert package == {".py", ".typed"}
     assert (info / "licenses" / "LICENSE").exists()

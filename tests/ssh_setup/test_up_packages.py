@@ -1,6 +1,5 @@
 """Which wheels ``up`` collects, with a real pip and a folder in place of an index."""
 
-import json
 import subprocess
 import venv
 import zipfile
@@ -10,7 +9,7 @@ import pytest
 
 from map_reduce.cli import main
 from map_reduce.ssh_setup import package_choice, release, requirements, state
-from map_reduce.ssh_setup.agent import describe_platform, unpack_wheel
+from map_reduce.ssh_setup.agent import KERNEL_SOURCES, describe_platform, unpack_wheel
 from map_reduce.ssh_setup.hosts import HostError
 from map_reduce.ssh_setup.planning import HostPlatform
 
@@ -18,16 +17,25 @@ pytestmark = pytest.mark.long
 pytest.importorskip("pip")
 
 HERE = HostPlatform(*describe_platform())
+OTHER = HostPlatform("linux", "other", (2, 28))
+
+COPYING_BACKEND = """
+import glob, shutil
+def build_wheel(folder, *_, **__):
+    (name,) = glob.glob("*.whl")
+    shutil.copy(name, folder)
+    return name
+"""
 
 
-def write_wheel(folder, name, version, *needs, code=""):
+def write_wheel(folder, name, version, *needs, code="", tag="any"):
     stem = f"{name}-{version}"
     about = [f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}"]
     about += [f"Requires-Dist: {need}" for need in needs]
-    with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+    with zipfile.ZipFile(folder / f"{stem}-py3-none-{tag}.whl", "w") as wheel:
         wheel.writestr(f"{name}.py", code)
         wheel.writestr(f"{stem}.dist-info/METADATA", "\n".join(about))
-        wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
+        wheel.writestr(f"{stem}.dist-info/WHEEL", f"Wheel-Version: 1.0\nTag: py3-none-{tag}\n")
 
 
 @pytest.fixture
@@ -79,14 +87,42 @@ def test_a_package_that_does_not_exist_is_named(build):
         build("nowhere")
 
 
-def test_an_installed_library_sends_the_c_sources_of_its_clone(tmp_path, monkeypatch):
-    source = tmp_path / "my clone" / "native" / "kernel.c"
-    source.parent.mkdir(parents=True)
+def test_conditions_in_requirements_are_judged_for_the_hosts(build, tmp_path):
+    there, here = "platform_machine == 'other'", "platform_machine != 'other'"
+    write_wheel(tmp_path, "model", 1, f"driver; {there}", f"apple; {here}")
+    write_wheel(tmp_path, "driver", 1, tag=OTHER.wheel_tags()[0])
+    write_wheel(tmp_path, "tool", 1)
+    (tmp_path / "requirements.txt").write_text(f"model\ntool; {there}\npear; {here}")
+    wheels = requirements.fetch_wheels(OTHER, [], tmp_path / "requirements.txt", tmp_path / "kept")
+    assert wheels.keys() == {"model", "driver", "tool"}
+
+
+@pytest.mark.parametrize("tag", ["any", "macosx_11_0_arm64"])
+def test_a_project_is_built_for_another_platform_unless_it_is_compiled(build, tmp_path, tag):
+    (project := tmp_path / "project").mkdir()
+    (project / "backend.py").write_text(COPYING_BACKEND)
+    (project / "pyproject.toml").write_text(
+        "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']"
+    )
+    write_wheel(project, "mine", 1, "tool", tag=tag)
+    write_wheel(tmp_path, "tool", 1)
+    (path := tmp_path / "requirements.txt").write_text("./project  # mine")
+    if tag == "any":
+        assert {*requirements.fetch_wheels(OTHER, [], path, tmp_path / "kept")} == {"mine", "tool"}
+    else:
+        with pytest.raises(HostError, match="mine has compiled code"):
+            requirements.fetch_wheels(OTHER, [], path, tmp_path / "kept")
+
+
+@pytest.mark.parametrize("folder", ["native", KERNEL_SOURCES], ids=["clone", "installed"])
+def test_the_library_is_sent_with_its_c_sources(tmp_path, monkeypatch, folder):
+    (source := tmp_path / folder / "kernel.c").parent.mkdir(parents=True)
+    (package := tmp_path / "map_reduce").mkdir(exist_ok=True)
     source.touch()
-    (tmp_path / "direct_url.json").write_text(json.dumps({"url": source.parents[1].as_uri()}))
-    monkeypatch.setattr(release, "PACKAGE", tmp_path / "site-packages" / "map_reduce")
-    monkeypatch.setattr("importlib.metadata.distribution", lambda _: PathDistribution(tmp_path))
-    assert release._find_native_sources() == [source]
+    (package / ".DS_Store").touch()
+    monkeypatch.setattr(release, "PACKAGE", package)
+    files = {name: path for name, path in release._list_library().items() if "-info/" not in name}
+    assert files == {f"{KERNEL_SOURCES}/kernel.c": source}
 
 
 class Laptop:
@@ -174,12 +210,19 @@ def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, mon
     assert laptop.send("extras") == ({"pyarrow"}, "the nodes get the extras parquet")
 
 
-def test_a_need_of_the_hosts_platform_alone_is_named(laptop):
+@pytest.mark.parametrize("scope", ["add_extras", "add_all"])
+def test_a_need_of_the_hosts_platform_alone_is_fetched_or_named(laptop, tmp_path, scope):
+    def choose():
+        choice = package_choice.PackageChoice(OTHER, laptop.base, {}, laptop.folder)
+        getattr(choice, scope)()
+        return choice
+
+    laptop.packages.clear()
     laptop.install("lz4", "driver; platform_machine == 'other'")
-    for add in (package_choice.PackageChoice.add_extras, package_choice.PackageChoice.add_all):
-        other = HERE._replace(machine="other")
-        add(choice := package_choice.PackageChoice(other, laptop.base, {}, laptop.folder))
-        assert "lz4 needs driver on the hosts only" in choice.notes[0]
+    assert "lz4 needs driver on the hosts only" in choose().notes[0]
+    write_wheel(tmp_path, "driver", 1, "tool")
+    write_wheel(tmp_path, "tool", 1)
+    assert choose().chosen.keys() == {"lz4", "driver", "tool"}
 
 
 def test_the_name_of_a_release_follows_the_content_and_needs_no_packing(laptop, monkeypatch):
