@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # What all scripts share: finding a Python, and keeping the virtual environment.
-# Sourced, not run. Written for bash 3.2 and later.
+# Sourced, not run. Written for bash 3.2 and the tools of BSD, which macOS has.
 #
 #   PYTHON=...   the interpreter to make the environment with (default: the first suitable one)
 #   VENV=...     where the environment is (default: .venv in the clone)
@@ -30,8 +30,8 @@ short() { printf '%s' "${1#"$ROOT"/}"; }
 
 # Addresses of package indexes have no business in a log that others read.
 mask_addresses() {
-    sed -E -e 's#[a-z+]+://[^] ,;<>)"'\'']+#<address>#g' -e "s#host='[^']*'#host=<address>#g" \
-        -e 's#([A-Za-z0-9-]+\.)+(com|dev|io|local|internal|net|org)\b[^ ]*#<address>#g'
+    LC_ALL=C sed -E -e 's#[a-z+]+://[^] ,;<>)"'\'']+#<address>#g' -e "s#host='[^']*'#host=<address>#g" \
+        -e 's#([A-Za-z0-9-]+\.)+(com|dev|io|local|internal|net|org)([^A-Za-z0-9_ ][^ ]*|( )|$)#<address>\4#g'
 }
 
 # ok|old|bare, version and path of an interpreter; fails where it does not run, as the stand-ins
@@ -103,17 +103,17 @@ find_python() {
         esac
     done < <(python_candidates)
     local others='or name another interpreter, as in: PYTHON=/path/to/python3 '$0
+    local install='On Debian and Ubuntu: apt install python3 python3-venv'
+    case $OSTYPE in darwin*) install='On macOS: brew install python, or get it from python.org' ;; esac
     if [ -n "${PYTHON:-}" ] && [ -z "$seen" ]; then
         fail "PYTHON=$PYTHON does not run. Name a Python 3.10 or later."
     elif [ -n "$bare" ]; then
         fail "Python $bare has no venv or ensurepip, which make virtual environments." \
             "On Debian and Ubuntu: apt install python3-venv (or python${bare%.*}-venv), $others"
     elif [ -n "$old" ]; then
-        fail "Python $old is too old; this needs 3.10 or later." \
-            "On Debian and Ubuntu: apt install python3 python3-venv, $others"
+        fail "Python $old is too old; this needs 3.10 or later. $install, $others"
     fi
-    fail "no Python found; this needs 3.10 or later." \
-        "On Debian and Ubuntu: apt install python3 python3-venv, $others"
+    fail "no Python found; this needs 3.10 or later. $install, $others"
 }
 
 environment_version() {
@@ -221,6 +221,9 @@ install_package() {
 # ci: all of these.
 prepare() {
     local extra=$1 has all='core certs test dev'
+    case $OSTYPE in
+        msys* | cygwin*) fail "these scripts do not run on Windows; README.md has the commands for it" ;;
+    esac
     if is_prepared "$extra"; then return; fi
     find_python
     take_lock

@@ -78,6 +78,33 @@ def test_script_can_be_run_and_is_well_formed(path: str) -> None:
     assert run("bash", "-n", ROOT / path).stderr == ""
 
 
+NOT_ON_A_MAC = {
+    r"\b(?:declare|local|typeset) +-\w*[Aglnu]": "declare -A names",
+    r"\b(?:mapfile|readarray|coproc|globstar|lastpipe|inherit_errexit)\b|wait -n": "mapfile lines",
+    r"\$\{\w+(?:,|\^|@\w|\[-\d|:\d+:-\d)": "${name,,}",
+    r"&>>|\|&|;;?&|\{\w+\}[<>]|\[ -v |\$\{?(?:BASHPID|EPOCH)": "run |& tee",
+    r"(?:^|[|;&(]) *(?:timeout|nproc|flock|setsid|tac|realpath|(?:sha\d+|md5)sum) ": "timeout 5 a",
+    r"\b(?:sed -\w*[irz]|grep -\w*P|stat -c|date -d|readlink -[fem]|head -n -)": "sed -i s/a/b/",
+    r"\b(?:sed|grep|cat|head|tail|ls|rm|cp|mv|mkdir|mktemp|sort|cut|xargs) --\w": "rm --force a",
+    r"(?:\b(?:sed|grep)\b| -e ').*\\[bBsSwW<>|+?]": r"sed 's/a\b//'",
+}
+"""What needs bash 4 or the tools of GNU, each with an example."""
+
+
+@pytest.mark.parametrize("name", ["demo", "test", "check", "docs", "lib/common.sh"])
+def test_the_first_scripts_need_only_bash_3_and_the_tools_of_bsd(name: str) -> None:
+    code = re.sub(r"(?m)(?:^|\s)# .*", "", (ROOT / "scripts" / name).read_text(encoding="utf-8"))
+    for pattern, example in NOT_ON_A_MAC.items():
+        assert re.search(pattern, example)
+        assert re.findall(pattern, code, re.MULTILINE) == []
+
+
+def test_advice_fits_the_system(clone: Path) -> None:
+    old = stand_in(clone / "bin", "python3", 'printf "old 3.9.6 /usr/bin/python3"')
+    for system, advice in [("darwin24", "brew install python"), ("msys", "README.md has the")]:
+        assert advice in lib(clone, f"OSTYPE={system}; prepare core", PYTHON=str(old)).stderr
+
+
 @pytest.mark.parametrize("path", SCRIPTS)
 def test_help_prints_the_usage(path: str) -> None:
     result = run(ROOT / path, "--help")
@@ -121,7 +148,7 @@ def test_python_that_does_not_run_is_named(clone: Path) -> None:
 
 def test_an_old_python_is_distinguished_from_a_missing_one(clone: Path) -> None:
     old = stand_in(clone / "bin", "python3", 'printf "old 3.8.10 /usr/bin/python3"')
-    result = run(clone / "scripts/demo", PYTHON=str(old))
+    result = run(clone / "scripts/demo", PYTHON=str(old), OSTYPE="linux-gnu")
     assert result.returncode == 1
     assert "Python 3.8.10 is too old" in result.stderr
     assert "apt install python3" in result.stderr
@@ -218,6 +245,7 @@ def test_only_one_installs_at_a_time(clone: Path) -> None:
         # pragma: allowlist nextline secret
         "Looking in indexes: https://user:secret@index.example.com/simple",
         "Could not resolve index.example.com",
+        "Neither index.example.com nor files.example.org, again",
     ],
 )
 def test_addresses_are_masked_in_what_a_failure_shows(clone: Path, line: str) -> None:
