@@ -24,7 +24,8 @@ pickler                    of ``__main__``                      of the user's ot
 
 ``ownership.py`` says which modules are the user's own. ``legacy.py`` keeps the pickles of earlier
 versions loadable. ``arrays.py`` and ``buffers.py`` let the workers of a node share large arrays.
-``memmaps.py``, ``managers.py`` and ``script_files.py`` serve what workers share with the script.
+``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` serve what workers
+share with the script.
 ``cloudpickle_internals.py`` has all uses of cloudpickle's private names.
 
 The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. A new

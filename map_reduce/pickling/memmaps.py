@@ -53,23 +53,34 @@ _watched: list[_WatchedCopy] = []
 _running_calls: set[object] = set()
 
 
-def find_place(array: Any) -> ArrayPlace | None:
-    """Return the place of a writable memmap, or of a view of one; None for other arrays."""
-    if array.base is None or not (array.flags.writeable and array.nbytes) or array.dtype.hasobject:
+def find_root(array: Any) -> Any:
+    """Return the memmap, or the owner of a copy, that has an array's elements; or else None."""
+    if array.base is None or not array.nbytes or array.dtype.hasobject:
         return None
     root = array
     while not isinstance(root, _CopyOwner):
         base = getattr(root, "base", None)
         if isinstance(root, numpy.memmap) and isinstance(base, mmap.mmap):
-            if root.mode not in ("r+", "w+"):
-                return None
-            name = os.fspath(root.filename or "")
-            file = script_files.stamp_mapping(base, root.ctypes.data, name)
-            offset = root.offset + array.ctypes.data - root.ctypes.data
-            return ArrayPlace(name, file, offset, array.strides)
+            break
         if not hasattr(base, "__array_interface__"):
             return None
         root = base
+    return root
+
+
+def locate_in_file(array: Any, root: Any) -> ArrayPlace:
+    """Return the place of an array whose root is a memmap."""
+    name = os.fspath(root.filename or "")
+    file = script_files.stamp_mapping(root.base, root.ctypes.data, name)
+    return ArrayPlace(name, file, root.offset + array.ctypes.data - root.ctypes.data, array.strides)
+
+
+def find_place(array: Any) -> ArrayPlace | None:
+    """Return the place of a writable memmap, or of a view of one; None for other arrays."""
+    if not array.flags.writeable or (root := find_root(array)) is None:
+        return None
+    if not isinstance(root, _CopyOwner):
+        return locate_in_file(array, root) if root.mode in ("r+", "w+") else None
     distance = array.ctypes.data - root.data.ctypes.data
     if _get_steps(root.data.shape, root.place.strides) == _get_steps(
         root.data.shape, root.data.strides
@@ -123,7 +134,7 @@ def _write_copy(copy: _WatchedCopy) -> None:
     else:
         for stored, old, new in zip(*map(_as_bits, (target, copy.unchanged, present)), strict=True):
             changed = old != new
-            if (changed & (stored != old) & (stored != new)).any():
+            if (changed & (stored != old)).any():  # even an equal value: both can have added 1
                 warn(
                     "several calls, or a call and the script, have written to the same element "
                     f"of the numpy.memmap of {name}. A call does not see what others write, so "

@@ -77,12 +77,16 @@ BY_VALUE = object()
 """Returned by methods of :class:`Pickler` if the other process cannot find the object by name."""
 
 
+def is_array_view(value: Any) -> bool:
+    """Whether this is an array of NumPy that does not own its memory, as a memmap is."""
+    kind = type(value)
+    is_array = kind.__name__ in _ARRAY_NAMES and kind.__module__.partition(".")[0] == "numpy"
+    return is_array and value.base is not None
+
+
 def is_writable_memmap(value: Any) -> bool:
     """Whether this is a writable ``numpy.memmap``, or a view of one."""
-    kind = type(value)
-    if kind.__name__ not in _ARRAY_NAMES or kind.__module__.partition(".")[0] != "numpy":
-        return False
-    if value.base is None:
+    if not is_array_view(value):
         return False
     from map_reduce.pickling import memmaps
 

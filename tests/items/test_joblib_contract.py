@@ -33,6 +33,11 @@ def test_results_come_in_order(backend, return_as):
     assert [*results] == [n * n for n in range(100)]
 
 
+def test_no_jobs_are_an_error(backend):
+    with pytest.raises(ValueError, match="n_jobs"):
+        Parallel(n_jobs=0)([delayed(int)("1")])
+
+
 def test_an_error_ends_the_other_calls_and_the_parallel_can_go_on(backend):
     with Parallel() as parallel:
         with pytest.raises(ValueError, match="invalid literal"):

@@ -1,5 +1,6 @@
 """What workers write to a memmap or a log of the script is not lost."""
 
+import os
 import subprocess
 import sys
 import warnings
@@ -100,6 +101,36 @@ def test_calls_keep_their_scratch_space(server, output, tmp_path):
         (tmp_path / "overtaken").touch()
         assert first.result(60) == 1
     assert any("the same element" in str(warning.message) for warning in caught)
+
+
+def test_a_lost_update_is_reported(server, output):
+    def add_one(total, _):
+        total[0, 0] += 1
+        return total[0, 0]
+
+    with warnings.catch_warnings(record=True) as caught, server.executor(1) as pool:
+        warnings.simplefilter("always")
+        assert list(pool.map(partial(add_one, output), "ab")) == [1, 1]
+    assert any("the same element" in str(warning.message) for warning in caught)
+
+
+def test_the_calls_of_joblib_map_the_file_itself(server, output, tmp_path):
+    joblib = pytest.importorskip("joblib")
+
+    def add_and_look(row):
+        row[0] += 1
+        return np.fromfile(tmp_path / "output", offset=5000)[79_999]
+
+    def change_and_name(array):
+        array[1, -1] += 1
+        return array[1, -1], os.path.basename(array.filename)
+
+    read_only = np.memmap(tmp_path / "output", float, "r", offset=5000, shape=output.shape)
+    with joblib.Parallel(2, backend=server.joblib_backend()) as parallel:
+        assert parallel([joblib.delayed(add_and_look)(np.asarray(output)[1, ::-1])]) == [1]
+        assert parallel([joblib.delayed(change_and_name)(read_only)]) == [(2, "output")]
+        (tmp_path / "output").unlink()
+        assert parallel([joblib.delayed(np.sum)(output)]) == [1]
 
 
 def test_a_replaced_file_is_read_and_writes_are_reported(server, fill, output, tmp_path):

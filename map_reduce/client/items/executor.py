@@ -61,12 +61,21 @@ class ClusterExecutor(concurrent.futures.Executor):
     """Runs calls on all workers. Get one from :meth:`ServerInterface.executor`."""
 
     def __init__(
-        self, context: LoopContext, options: Options, name: str, pool: PoolArguments
+        self,
+        context: LoopContext,
+        options: Options,
+        name: str,
+        pool: PoolArguments,
+        *,
+        shares_memmaps: bool = False,
     ) -> None:
         self._session = context.session
         self._pool = pool
         self._create_job = create_job = partial(_create_job, name, options, pool)
-        self._packer = CallPacker(partial(_pickle_definitions, context.session, create_job, pool))
+        self._packer = CallPacker(
+            partial(_pickle_definitions, context.session, create_job, pool),
+            shares_memmaps=shares_memmaps,
+        )
         self._dispatcher = CallDispatcher(context, create_job({}), pool)
         weakref.finalize(self, _close_in_a_thread, self._dispatcher).atexit = False
 

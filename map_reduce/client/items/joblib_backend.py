@@ -11,6 +11,7 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBacken
 from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.executor import ClusterExecutor
 from map_reduce.client.items.pool_arguments import check_pool_arguments
+from map_reduce.errors import ConfigError
 from map_reduce.job import Options
 from map_reduce.util.user_warnings import warn
 
@@ -19,6 +20,13 @@ _FOR_JOBLIB = ("prefer", "require", "verbose", "context")
 
 _HONOURED = {"max_nbytes": (None, 1 << 20), "mmap_mode": (None, "r", "c"), "temp_folder": (None,)}
 """The values of joblib's arguments for large arrays that agree with how these travel."""
+
+
+class _JobCountError(ConfigError, ValueError):
+    """Code for joblib's own backends catches it too."""
+
+
+_JobCountError.__name__ = ConfigError.__name__  # programs record errors by this name
 
 
 class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
@@ -37,7 +45,9 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
-            raise ValueError("n_jobs is 0; it is a number of calls at a time, or -1 for all slots")
+            raise _JobCountError(
+                "n_jobs is 0; it is a number of calls at a time, or -1 for all slots"
+            )
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
         self._context.session.check_usable()
@@ -61,7 +71,10 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
 
     def _new_executor(self) -> ClusterExecutor:
         """It starts nothing before its first call."""
-        return ClusterExecutor(self._context, self._options, "joblib", self._pool)
+        is_local = self._context.session.is_private
+        return ClusterExecutor(
+            self._context, self._options, "joblib", self._pool, shares_memmaps=is_local
+        )
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **given: Any) -> int:
         self.parallel, given = parallel, {**self.backend_kwargs, **given}

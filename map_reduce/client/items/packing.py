@@ -32,7 +32,7 @@ from map_reduce.execution.loops.submitted_calls import (
 )
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.ownership import MAIN_NAMES
-from map_reduce.pickling.pickler import DeferredCall
+from map_reduce.pickling.pickler import DeferredCall, is_array_view
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.util.bytecode import global_names
 
@@ -81,9 +81,16 @@ class CallPacker:
     Args:
         pickle_code: returns the functions for workers that have these definitions. It also gets the
             function of the call that needs them.
+        shares_memmaps: whether :meth:`pack` sends memmaps as references to their files.
     """
 
-    def __init__(self, pickle_code: Callable[[Definitions, object], CodeBytes]) -> None:
+    def __init__(
+        self,
+        pickle_code: Callable[[Definitions, object], CodeBytes],
+        *,
+        shares_memmaps: bool = False,
+    ) -> None:
+        self._pickler_type = _MemmapSharingPickler if shares_memmaps else _CallPickler
         self._pickle_code = pickle_code
         self._lock = threading.Lock()
         self._bundles: dict[Hashable, _CallBundle] = {}  # by the first definition of their calls
@@ -93,7 +100,7 @@ class CallPacker:
 
     def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
         """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
-        (head, tail), pickler = _dump_or_explain(call, call[0], call[1:])
+        (head, tail), pickler = _dump_or_explain(call, call[0], call[1:], kind=self._pickler_type)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
             source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
@@ -256,6 +263,16 @@ class _CallPickler(ArrayPickler):
         return {}
 
 
+class _MemmapSharingPickler(_CallPickler):
+    def reducer_override(self, value: Any) -> Any:
+        if is_array_view(value):
+            from map_reduce.pickling.memmap_references import reduce_to_reference
+
+            if (reduced := reduce_to_reference(value)) is not NotImplemented:
+                return reduced
+        return super().reducer_override(value)
+
+
 def _is_defined_by_script(value: Any) -> bool:
     """Whether a ``def`` or ``class`` at the top of the script has made it, with any decorators."""
     if getattr(value, "__module__", None) not in MAIN_NAMES:
@@ -283,10 +300,12 @@ def _list_changeable(pickler: _CallPickler) -> dict[int, Any]:
     return {id_: value for id_, (_, value) in memo.items() if not isinstance(value, constant)}
 
 
-def _dump(*values: Any) -> tuple[list[bytes], _CallPickler]:
+def _dump(
+    *values: Any, kind: type[_CallPickler] = _CallPickler
+) -> tuple[list[bytes], _CallPickler]:
     """Return a pickle of each value. Each can refer to the objects of the earlier ones."""
     with io.BytesIO() as file:
-        pickler, pickles = _CallPickler(file), []
+        pickler, pickles = kind(file), []
         for value in values:
             pickler.dump(value)
             pickles.append(file.getvalue())
@@ -295,9 +314,11 @@ def _dump(*values: Any) -> tuple[list[bytes], _CallPickler]:
         return pickles, pickler
 
 
-def _dump_or_explain(call: tuple[Any, ...], *values: Any) -> tuple[list[bytes], _CallPickler]:
+def _dump_or_explain(
+    call: tuple[Any, ...], *values: Any, kind: type[_CallPickler] = _CallPickler
+) -> tuple[list[bytes], _CallPickler]:
     try:
-        return _dump(*values)
+        return _dump(*values, kind=kind)
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
