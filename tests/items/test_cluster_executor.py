@@ -157,7 +157,14 @@ def test_ctrl_c_ends_running_calls(server):
 def press_ctrl_c():
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield lambda: signal.raise_signal(signal.SIGINT)
-    assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
+    signal.signal(signal.SIGINT, before)
+
+
+def test_the_handler_of_ctrl_c_stays_as_asyncio_expects_it(server, press_ctrl_c):
+    with server.executor() as pool:
+        pool.submit(abs, 1)
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    assert signal.set_wakeup_fd(-1) == -1
 
 
 @pytest.mark.parametrize("cancels", [False, True])

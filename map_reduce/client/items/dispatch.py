@@ -127,7 +127,7 @@ class CallDispatcher:
     @property
     def has_seen_ctrl_c(self) -> bool:
         """Whether Ctrl-C was pressed after the latest call was added."""
-        return interrupts.HANDLER.count > self._ctrl_c_count
+        return interrupts.CTRL_C.count() > self._ctrl_c_count and interrupts.has_default_handler()
 
     def check_open(self) -> None:
         if self._broken is not None:
@@ -139,6 +139,7 @@ class CallDispatcher:
         """Queue calls. Those of one ``kind`` are expected to take about the same time."""
         with self._can_send:
             self.check_open()
+            self._ctrl_c_count = interrupts.CTRL_C.count(BATCH_S if self._queues else 0.0)
             if not (self._queues or self._running):
                 self._busy_since_s = time.monotonic()
             if (queue := self._queues.get(key := (needs.code.name, kind))) is None:
@@ -146,11 +147,10 @@ class CallDispatcher:
             queue.ranges.append((self._added, calls, needs))
             queue.calls += len(calls.calls)
             self._added += len(calls.calls)
-            self._ctrl_c_count = interrupts.HANDLER.count
             if self._has_room():
                 self._can_send.notify()
             if not self._threads:
-                interrupts.watch()
+                interrupts.CTRL_C.watch()
                 self._start_s = time.monotonic()
                 for work in (self._send_all, self._receive_all):
                     thread = threading.Thread(target=work, name="map-reduce-executor", daemon=True)
@@ -168,7 +168,7 @@ class CallDispatcher:
                 self._ended += queue.calls
             self._can_send.notify()
         if not any(one.is_open and one._threads for one in [*_DISPATCHERS]):
-            interrupts.unwatch()
+            interrupts.CTRL_C.unwatch()
         for calls in dropped:
             if self._broken is None:
                 calls.recipient.cancel(calls.first, len(calls.calls))

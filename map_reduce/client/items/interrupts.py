@@ -1,35 +1,73 @@
-"""Notices a Ctrl-C that the script has caught. The terminal's signal does not reach workers."""
+"""Notices a Ctrl-C that the script has caught. The terminal's signal does not reach workers.
+
+Python writes the number of each signal to its wakeup descriptor. The handler stays as it is,
+because ``asyncio.run`` and others install their own only if they find the default one.
+"""
 
 from __future__ import annotations
 
+import os
 import signal
+import socket
 import sys
-from collections.abc import Callable
+import threading
+import time
 from contextlib import suppress
-from types import FrameType
-from typing import Any
 
 
-class _CountingHandler:
-    """Python's default handler, with a count of the signals."""
+class _SignalCounter:
+    """Counts ``SIGINT``. Only the main thread can begin and end that."""
 
-    count = 0
+    def __init__(self) -> None:
+        self._sockets: tuple[socket.socket, ...] = ()
+        self._lock = threading.RLock()
+        self._count, self._read_s = 0, 0.0
 
-    def __call__(self, number: int, frame: FrameType | None) -> None:
-        self.count += 1
-        signal.default_int_handler(number, frame)
+    def watch(self) -> None:
+        """Count from now on, unless the script has a handler or a wakeup descriptor of its own."""
+        if not (_is_main_thread() and has_default_handler()):
+            return
+        if not self._sockets:
+            self._sockets = socket.socketpair()
+            for end in self._sockets:
+                end.setblocking(False)
+        _replace_descriptor(-1, self._sockets[1].fileno())
+
+    def unwatch(self) -> None:
+        """Close the sockets, unless other code has replaced the descriptor and can restore it."""
+        if not (self._sockets and _is_main_thread()):
+            return
+        if _replace_descriptor(self._sockets[1].fileno(), -1):
+            with self._lock:
+                for end in self._sockets:
+                    end.close()
+                self._sockets = ()
+
+    def count(self, age_s_max: float = 0.0) -> int:
+        """Return the number of signals. It can be so old, which saves a system call."""
+        if time.monotonic() - self._read_s < age_s_max:
+            return self._count
+        self._read_s = time.monotonic()
+        with self._lock, suppress(OSError):  # nothing more has arrived
+            while self._sockets and (numbers := self._sockets[0].recv(4096)):
+                self._count += numbers.count(signal.SIGINT)
+        return self._count
+
+    def forget(self) -> None:
+        """Keep the signals of a forked child apart from those of its parent."""
+        self._lock = threading.RLock()
+        self.unwatch()
+        self._sockets = ()
 
 
-HANDLER = _CountingHandler()
+CTRL_C = _SignalCounter()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=CTRL_C.forget)
 
 
-def watch() -> None:
-    """Count from now on, unless the script has a handler of its own."""
-    _replace_handler(signal.default_int_handler, HANDLER)
-
-
-def unwatch() -> None:
-    _replace_handler(HANDLER, signal.default_int_handler)
+def has_default_handler() -> bool:
+    """Whether Ctrl-C raises a KeyboardInterrupt."""
+    return signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
 def is_being_handled() -> bool:
@@ -41,7 +79,14 @@ def is_being_handled() -> bool:
     return isinstance(error, KeyboardInterrupt)
 
 
-def _replace_handler(old: Callable[..., Any], new: Callable[..., Any]) -> None:
-    if signal.getsignal(signal.SIGINT) is old:
-        with suppress(ValueError):  # only the main thread can do that
-            signal.signal(signal.SIGINT, new)
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _replace_descriptor(old: int, new: int) -> bool:
+    """Return whether ``old`` was in place. Python tells that only in exchange for another."""
+    present = None
+    with suppress(OSError, ValueError):  # its owner has closed it
+        if (present := signal.set_wakeup_fd(new, warn_on_full_buffer=False)) != old:
+            signal.set_wakeup_fd(present, warn_on_full_buffer=False)
+    return present == old
