@@ -18,6 +18,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from map_reduce.system.files import disk_bytes
+
 KEEP_SHARE_MAX = 0.1
 """At most this part of a small disk is kept free."""
 
@@ -41,10 +43,10 @@ class DiskSpace(NamedTuple):
 def measure(folder: Path) -> DiskSpace:
     """The space of the folder's disk. Raises OSError, also if nothing can be written there: a disk
     becomes read-only after an error, and a folder vanishes with its mount."""
-    status = os.statvfs(folder)
+    space = DiskSpace(*disk_bytes(folder))
     if not os.access(folder, os.W_OK):
         raise OSError(errno.EROFS, "it is read-only")
-    return DiskSpace(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize)
+    return space
 
 
 class DiskSpaceMonitor:

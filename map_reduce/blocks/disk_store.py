@@ -38,8 +38,16 @@ from map_reduce.messages.identifiers import (
     PIECE_BYTES,
     new_digest,
 )
-from map_reduce.util.fs import make_storage_error, sync_path
-from map_reduce.util.scratch import copy_file, remove
+from map_reduce.system.files import (
+    DELETABLE,
+    discard_file,
+    disk_bytes,
+    remove_tree,
+    replace_file,
+    sync_path,
+)
+from map_reduce.util.fs import make_storage_error
+from map_reduce.util.scratch import copy_file
 
 log = logging.getLogger(__name__)
 PART_SUFFIX = ".part"
@@ -101,7 +109,7 @@ class DiskBlockStore(BlockStoreBase):
                 elif ref.digest:
                     self._set_aside(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
                 else:
-                    path.unlink()  # a map output that a power cut has left incomplete
+                    discard_file(path)  # a map output that a power cut has left incomplete
 
     def map_outputs(self) -> list[str]:
         """Return the names of the blocks without a digest."""
@@ -133,10 +141,10 @@ class DiskBlockStore(BlockStoreBase):
             del self._partial[ref.name]
             if digest_of_file(part) != ref.digest:
                 self._names.discard(ref.name)
-                part.unlink()
+                discard_file(part)
                 raise BlockCorruptError(f"the bytes received for block {ref.name} are damaged")
             self._sync(part)
-            part.rename(path)
+            replace_file(part, path)
             self._sync(self._folder)
             self._add(ref)
             return True
@@ -145,15 +153,15 @@ class DiskBlockStore(BlockStoreBase):
         target = self._path(ref)
         self._make_folder()
         try:
-            path.rename(target)
+            replace_file(path, target)
         except OSError:  # another file system
             part = target.with_name(_part_name(ref))
             with _deleted_on_failure(part):
                 with self._lock:
                     self._reserve(part, path.stat().st_size)
                 copy_file(path, part)
-            part.rename(target)
-            path.unlink()
+            replace_file(part, target)
+            discard_file(path)
         if ref.digest:  # not a map output, which can be made again
             self._sync(target)
             self._sync(self._folder)
@@ -198,7 +206,7 @@ class DiskBlockStore(BlockStoreBase):
         try:
             if path is None:
                 raise FileNotFoundError
-            with open(path, "rb", buffering=0) as file:
+            with open(path, "rb", buffering=0, opener=DELETABLE) as file:
                 file.seek(offset)
                 return file.read(length_bytes), os.fstat(file.fileno()).st_size
         except FileNotFoundError:
@@ -243,7 +251,7 @@ class DiskBlockStore(BlockStoreBase):
 
     def close(self) -> None:
         if self._temporary and self._folder_exists:
-            remove(self._folder)
+            remove_tree(self._folder)
 
     def _add(self, ref: BlockRef) -> None:
         self._refs[ref.name] = ref
@@ -255,17 +263,17 @@ class DiskBlockStore(BlockStoreBase):
         whole, partial = self._refs.pop(name, None), self._partial.pop(name, None)
         self._names.discard(name)
         if whole is not None:
-            self._path(whole).unlink(missing_ok=True)
+            discard_file(self._path(whole))
             if whole.digest:
                 self._changed(name)
         if partial is not None:
-            self._path(partial.ref).with_name(_part_name(partial.ref)).unlink(missing_ok=True)
+            discard_file(self._path(partial.ref).with_name(_part_name(partial.ref)))
 
     def _set_aside(self, ref: BlockRef, damage: str) -> None:
         path, folder = self._path(ref), self._folder / SET_ASIDE
         try:
             folder.mkdir(exist_ok=True)
-            path.replace(folder / path.name)
+            replace_file(path, folder / path.name)
         except OSError as error:
             log.error(
                 "block %s is damaged (%s); could not move %s: %s", ref.name, damage, path, error
@@ -288,7 +296,7 @@ def _deleted_on_failure(part: Path) -> Iterator[None]:
     try:
         yield
     except OSError:
-        part.unlink(missing_ok=True)
+        discard_file(part)
         raise
 
 
@@ -301,18 +309,17 @@ def delete_leftovers(folder: Path) -> None:
     if not folder.exists():
         return
     for path in [*folder.glob(f"*{PART_SUFFIX}")]:
-        path.unlink()
-    status = os.statvfs(folder)
-    if status.f_bavail * status.f_frsize < START_FREE_BYTES_MIN:
+        discard_file(path)
+    if disk_bytes(folder)[1] < START_FREE_BYTES_MIN:
         for path in [*folder.iterdir()]:
             if (ref := _parse_file_name(path)) is not None and not ref.digest:
-                path.unlink()
+                discard_file(path)
 
 
 def digest_of_file(path: Path) -> bytes:
     """The digest of a file's bytes, read in pieces."""
     digest = new_digest()
-    with open(path, "rb", buffering=0) as file:
+    with open(path, "rb", buffering=0, opener=DELETABLE) as file:
         while piece := file.read(PIECE_BYTES):
             digest.update(piece)
     return digest.digest()

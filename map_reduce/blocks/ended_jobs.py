@@ -18,7 +18,8 @@ import msgspec
 from map_reduce.blocks.deletions import DELETION_KEPT_S
 from map_reduce.messages import EndedJob
 from map_reduce.messages.base import json_decoder
-from map_reduce.util.fs import make_storage_error, sync_path
+from map_reduce.system.files import replace_file, sync_path
+from map_reduce.util.fs import make_storage_error
 
 FILE_NAME = "ended-jobs.jsonl"
 
@@ -91,7 +92,7 @@ class DiskEndedJobs:
         new = self._path.with_suffix(".new")
         new.write_bytes(b"".join(map(_encode_line, self._lines)))
         sync_path(new)
-        new.replace(self._path)
+        replace_file(new, self._path)
         sync_path(self._path.parent)
 
 

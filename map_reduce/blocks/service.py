@@ -34,6 +34,7 @@ from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unr
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
 from map_reduce.ring.placement import BlockPlacement
+from map_reduce.system.files import delete_file, discard_file
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.util.scratch import copy_file
@@ -127,7 +128,7 @@ class RingBlocks:
         try:
             self._put(ref, _FileBuffer(path), self._peers.me if self._store is not None else None)
         finally:
-            path.unlink(missing_ok=True)
+            discard_file(path)
 
     def put_copy(self, ref: BlockRef, path: Path) -> None:
         """Store the bytes of a file as a block, and leave the file. Raises as :meth:`put`."""
@@ -183,7 +184,7 @@ class RingBlocks:
         Raises:
             BlockMissingError: no replica that answers has an undamaged copy.
         """
-        path.unlink(missing_ok=True)  # it can be a hard link to a file of the store
+        delete_file(path)  # it can be a hard link to a file of the store
         path.touch()
         self._read(ref, _FileBuffer(path))
         return path
@@ -296,7 +297,7 @@ class _FileBuffer:
         if local is None:
             return False
         try:
-            self._path.unlink(missing_ok=True)
+            delete_file(self._path)
             os.link(local, self._path)
         except FileNotFoundError:
             self._path.touch()

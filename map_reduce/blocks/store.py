@@ -16,6 +16,7 @@ from map_reduce.messages.identifiers import (
     digest_of,
 )
 from map_reduce.messages.names import NamesByJob
+from map_reduce.system.files import discard_file
 
 log = logging.getLogger(__name__)
 
@@ -166,7 +167,7 @@ class MemoryBlockStore(BlockStoreBase):
 
     def adopt_file(self, ref: BlockRef, path: Path) -> None:
         self.adopt_bytes(ref, path.read_bytes())
-        path.unlink()
+        discard_file(path)
 
     def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
         with self._lock:

@@ -10,7 +10,7 @@ import logging
 import threading
 from pathlib import Path
 
-from map_reduce.util.fs import sync_path
+from map_reduce.system.files import sync_path
 
 log = logging.getLogger(__name__)
 

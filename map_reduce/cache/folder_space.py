@@ -8,7 +8,6 @@ is measured only if the estimate reaches the limit, or has not been corrected fo
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 import threading
@@ -20,6 +19,7 @@ from typing import NamedTuple
 
 from map_reduce.blocks.disk_space import KEEP_SHARE_MAX, DiskSpace
 from map_reduce.cache.store import SHARE_AFTER_EVICTION
+from map_reduce.system.files import allocated_bytes, lock_file, open_descriptor
 
 UNIT_BYTES = 4096
 """The bytes that one byte of the estimate stands for."""
@@ -46,7 +46,9 @@ def stored_keys(keys: Path) -> Iterator[StoredKey]:
         path = os.path.join(keys, key)
         with suppress(FileNotFoundError, NotADirectoryError):
             status = os.stat(path)
-            files = {name: _disk_bytes(os.lstat(f"{path}/{name}")) for name in os.listdir(path)}
+            files = {
+                name: _disk_bytes(os.lstat(os.path.join(path, name))) for name in os.listdir(path)
+            }
             if files:
                 files[next(iter(files))] += _disk_bytes(status)
             yield StoredKey(status.st_mtime, path, files)
@@ -54,16 +56,11 @@ def stored_keys(keys: Path) -> Iterator[StoredKey]:
 
 def _disk_bytes(status: os.stat_result) -> int:
     # Some file systems report the blocks of a new file late.
-    return max(status.st_blocks * 512, _units(status.st_size) * UNIT_BYTES)
+    return max(allocated_bytes(status), _units(status.st_size) * UNIT_BYTES)
 
 
 def _units(size_bytes: int) -> int:
     return -(-size_bytes // UNIT_BYTES)
-
-
-def open_private(path: str, flags: int) -> int:
-    """An ``opener`` for files that only this user can read."""
-    return os.open(path, flags, 0o600)
 
 
 class FolderSpace:
@@ -91,7 +88,7 @@ class FolderSpace:
         needed = units * UNIT_BYTES
         if needed > self._limit_bytes:
             raise OSError(errno.EFBIG, "an entry is larger than the limit, MR_CACHE_MB_MAX")
-        with self._lock, open(self._usage, "ab", buffering=0, opener=open_private) as usage:
+        with self._lock, open(self._usage, "ab", buffering=0, opener=open_descriptor) as usage:
             if self._is_stale():
                 self._evict(usage.fileno(), self._limit_bytes)
             used = os.fstat(usage.fileno()).st_size * UNIT_BYTES
@@ -109,7 +106,7 @@ class FolderSpace:
 
     def correct(self) -> None:
         """Measure the folder, after entries were deleted. Raises OSError."""
-        with self._lock, open(self._usage, "ab", opener=open_private) as usage:
+        with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
             self._evict(usage.fileno(), None)
 
     def _is_stale(self) -> bool:
@@ -121,9 +118,9 @@ class FolderSpace:
     def _evict(self, usage: int, target_bytes: int | None) -> bool:
         """Delete keys until the rest fits, and correct the estimate. Returns False if another
         process is doing so."""
-        with open(self._measured, "ab", opener=open_private) as lock:
+        with open(self._measured, "ab", opener=open_descriptor) as lock:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(lock.fileno())
             except BlockingIOError:
                 return False
             units_before = os.fstat(usage).st_size
@@ -135,6 +132,6 @@ class FolderSpace:
                 shutil.rmtree(key.path, ignore_errors=True)  # others can be at work in it
                 used -= sum(key.files.values())
             added_meanwhile = os.fstat(usage).st_size - units_before
-            os.ftruncate(usage, _units(used) + added_meanwhile)
-            os.utime(lock.fileno())
+            os.truncate(self._usage, _units(used) + added_meanwhile)
+            os.utime(self._measured)
         return True

@@ -9,7 +9,6 @@ The number is the version of this format.
 from __future__ import annotations
 
 import errno
-import fcntl
 import io
 import logging
 import os
@@ -25,7 +24,7 @@ from typing import BinaryIO
 from map_reduce.blocks.disk_space import DiskSpace, measure
 from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
-from map_reduce.cache.folder_space import FolderSpace, StoredKey, open_private, stored_keys
+from map_reduce.cache.folder_space import FolderSpace, StoredKey, stored_keys
 from map_reduce.cache.store import (
     CacheListing,
     EntryOwner,
@@ -37,6 +36,19 @@ from map_reduce.cache.store import (
 )
 from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
+from map_reduce.system.files import (
+    DELETABLE,
+    advise_closing,
+    delete_file,
+    discard_file,
+    is_open_to_others,
+    lock_file,
+    open_descriptor,
+    remove_tree,
+    replace_equal_file,
+    user_id,
+)
+from map_reduce.system.paths import long_folder
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +73,7 @@ class FolderStore:
         self, folder: Path, limit_mb: int, measure: Callable[[Path], DiskSpace] = measure
     ) -> None:
         self._root = folder
-        self._folder = folder / f"entries-{FORMAT_VERSION}"
+        self._folder = Path(long_folder(folder), f"entries-{FORMAT_VERSION}")
         self._keys, self._new = self._folder / "keys", self._folder / "new"
         self._limit_bytes = limit_mb << 20
         self._space = FolderSpace(self._folder, self._keys, self._limit_bytes, measure)
@@ -83,7 +95,7 @@ class FolderStore:
         return found
 
     def _entries_of(self, key: str) -> list[CacheEntry]:
-        folder = f"{self._keys}/{key}"
+        folder = os.path.join(self._keys, key)
         try:
             names = sorted(os.listdir(folder))
         except (FileNotFoundError, NotADirectoryError):
@@ -93,7 +105,7 @@ class FolderStore:
         entries = []
         for name in filter(is_entry_name, names):
             with suppress(FileNotFoundError):  # evicted meanwhile
-                size_bytes = os.stat(f"{folder}/{name}").st_size - HEADER_BYTES
+                size_bytes = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
                 if size_bytes >= 0:
                     entries.append(CacheEntry(key, name, size_bytes))
         return entries
@@ -107,7 +119,7 @@ class FolderStore:
         except OSError as error:
             self._report_unread(entry, error)
         with suppress(OSError):
-            path.unlink()
+            discard_file(path)
         return None
 
     def read(self, entry: CacheEntry) -> bytes | None:
@@ -123,13 +135,13 @@ class FolderStore:
         if not (is_key(entry.key) and is_entry_name(entry.name)):
             return False
         self._check_private()
-        stored = f"{self._keys}/{entry.key}/{entry.name}"
-        with open(stored, "rb") as file:  # an open file outlasts its eviction
+        stored = os.path.join(self._keys, entry.key, entry.name)
+        with open(stored, "rb", opener=DELETABLE) as file:  # it outlasts its eviction
             if read_entry(entry.key, entry.name, file, target):
                 return True
             log.info("the cache entry %s is damaged, and is deleted", stored)
             if os.path.samestat(os.fstat(file.fileno()), os.stat(stored)):
-                os.unlink(stored)
+                discard_file(stored)
         return False
 
     def _report_unread(self, entry: CacheEntry, error: OSError) -> None:
@@ -151,7 +163,7 @@ class FolderStore:
             return False
         finally:
             with suppress(OSError):
-                path.unlink()
+                discard_file(path)
         return True
 
     def _store(self, key: str, name: str, path: Path, label: str) -> None:
@@ -160,13 +172,13 @@ class FolderStore:
         self._space.reserve(HEADER_BYTES + path.stat().st_size, is_new_key=not folder.exists())
         new = self._new / os.urandom(12).hex()
         try:
-            with open(path, "rb") as source, open(new, "xb", opener=open_private) as file:
-                fcntl.flock(file, fcntl.LOCK_EX)
+            with open(path, "rb") as source, open(new, "xb", opener=open_descriptor) as file:
+                lock_file(file.fileno(), wait=True)
                 write_entry(key, name, label, source, file)
                 folder.mkdir(mode=0o700, exist_ok=True)
-                new.replace(folder / name)
+                replace_equal_file(new, folder / name)
         except BaseException:
-            new.unlink(missing_ok=True)
+            discard_file(new)
             raise
         self._sync.add(folder / name, folder, self._keys)
 
@@ -186,11 +198,14 @@ class FolderStore:
     def _delete_leftovers(self) -> None:
         """Delete the unfinished entries of processes that were killed."""
         for path in self._new.iterdir():
-            with suppress(FileNotFoundError, BlockingIOError), open(path, "r+b") as file:
+            with (
+                suppress(FileNotFoundError, BlockingIOError, PermissionError),
+                open(path, "r+b", opener=DELETABLE) as file,
+            ):
                 status = os.fstat(file.fileno())
                 if status.st_size or time.time() - status.st_mtime > UNLOCKED_S_MAX:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    path.unlink()
+                    lock_file(file.fileno())
+                    discard_file(path)
 
     def _check_private(self) -> None:
         _check_private(self._root)
@@ -222,13 +237,13 @@ class FolderStore:
                 for folder in [*self._root.glob("entries-[0-9]")]:
                     _delete_folder(folder)
                 for path in [*(self._root / MEMO_FOLDER).glob(MEMO_FILES)]:
-                    path.unlink(missing_ok=True)
+                    delete_file(path)
                 with suppress(OSError):  # it has other files
                     (self._root / MEMO_FOLDER).rmdir()
                 return
             for key, name, usage in self._labelled_entries():
                 if usage.label == short_label(label):
-                    Path(key.path, name).unlink(missing_ok=True)
+                    delete_file(Path(key.path, name))
                     with suppress(OSError):  # it has other entries
                         os.rmdir(key.path)
             self._space.correct()
@@ -237,7 +252,10 @@ class FolderStore:
         self._check_private()
         for key in stored_keys(self._keys):
             for name, disk_bytes in key.files.items():
-                with suppress(FileNotFoundError), open(f"{key.path}/{name}", "rb") as file:
+                with (
+                    suppress(FileNotFoundError),
+                    open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file,
+                ):
                     yield key, name, JobUsage(read_label(file), 1, disk_bytes, key.used_at_s)
 
     @contextmanager
@@ -254,10 +272,11 @@ class FolderStore:
 def _check_private(folder: Path) -> None:
     """Raise OSError if others could put entries there: reading an entry can run code."""
     status = folder.stat()
-    if status.st_uid != os.geteuid():
+    if status.st_uid != user_id():
         raise OSError(errno.EPERM, f"{folder} belongs to another user")
-    if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise OSError(errno.EPERM, f"other users can write to it; run `chmod 700 {folder}`")
+    if is_open_to_others(folder, status, stat.S_IWGRP | stat.S_IWOTH):
+        command = advise_closing(folder, "700")
+        raise OSError(errno.EPERM, f"other users can write to it; run `{command}`")
 
 
 def _delete_folder(folder: Path) -> None:
@@ -265,5 +284,9 @@ def _delete_folder(folder: Path) -> None:
     with suppress(FileNotFoundError):
         doomed = folder.with_name(f".{folder.name}.deleted")
         shutil.rmtree(doomed, ignore_errors=True)  # what an interrupted command has left
-        folder.rename(doomed)
-        shutil.rmtree(doomed)
+        try:
+            folder.rename(doomed)
+        except PermissionError:  # Windows renames no folder with an open file
+            doomed = folder
+        remove_tree(long_folder(doomed))
+        shutil.rmtree(doomed)  # it tells why something has stayed

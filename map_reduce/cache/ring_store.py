@@ -31,6 +31,7 @@ from map_reduce.cache.store import (
 )
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import BlockRef, CacheEntry, names
+from map_reduce.system.files import discard_file
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +104,7 @@ class RingStore:
         except (MapReduceError, OSError) as error:
             log.info("the cache entry %s cannot be read: %s", entry.ref.name, error)
         with suppress(OSError):
-            path.unlink()
+            discard_file(path)
         return None
 
     def read(self, entry: CacheEntry) -> bytes | None:
@@ -140,7 +141,7 @@ class RingStore:
             return False
         finally:
             with suppress(OSError):
-                path.unlink()
+                discard_file(path)
         return True
 
     def _store(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:

@@ -86,6 +86,7 @@ from map_reduce.messages.work import (
     Work,
 )
 from map_reduce.pickling import PROCESS
+from map_reduce.system.files import delete_file
 from map_reduce.util.record_clock import using_clock_pause
 from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
@@ -184,7 +185,7 @@ def run_attempt(
         )
         failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
     PROCESS.write_memmaps()
-    output.unlink(missing_ok=True)
+    delete_file(output)
     return failed, None
 
 
@@ -371,7 +372,7 @@ class _Attempt:
         from map_reduce.execution.bad_records import BadRecordFilter
 
         self._restart()
-        self._output.unlink(missing_ok=True)  # from the failed run
+        delete_file(self._output)  # from the failed run
         self._bad_file.restart_piece()
         is_cached = self._reader is not None and self._calls is None
         self._bad_records = BadRecordFilter(

@@ -18,6 +18,7 @@ from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalEntry
 from map_reduce.messages.tally import BadRecord, Suspect
+from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
     from map_reduce.pickling import skipped_records
@@ -115,8 +116,10 @@ class BadRecordFile:
     def close(self) -> None:
         """Delete the file, unless the node has taken it."""
         if self._file is not None:
-            self._path.unlink(missing_ok=True)
-            self._file.close()
+            try:
+                self._file.close()
+            finally:
+                delete_file(self._path)
 
 
 def _describe(

@@ -29,6 +29,7 @@ from map_reduce.messages.splits import (
     UnreadFiles,
 )
 from map_reduce.readers.columns.cells import WantedCells
+from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled
 
 
@@ -85,7 +86,11 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
     """Read pickled ([keys], [values]), one after another (``reduce/output_writer.py``)."""
     is_inline = split.ref is None and not split.pieces
-    with io.BytesIO(split.inline) if is_inline else open(require_block(block), "rb") as file:
+    with (
+        io.BytesIO(split.inline)
+        if is_inline
+        else open(require_block(block), "rb", opener=DELETABLE) as file
+    ):
         end = file.seek(0, io.SEEK_END)
         file.seek(0)
         position = 0

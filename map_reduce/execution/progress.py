@@ -19,6 +19,7 @@ from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.work import Rest
+from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
@@ -103,7 +104,7 @@ class ProgressTracker:
         self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
         self.on_piece: Callable[[int], None] = lambda first: None
-        self.on_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
+        self.on_entry: Callable[[str, Path], None] = lambda name, path: delete_file(path)
         self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none

@@ -30,6 +30,7 @@ from map_reduce.readers.columns.cells import WantedCells
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
 from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.util.user_warnings import warn
 
@@ -73,7 +74,7 @@ def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | N
     that are not UTF-8.
     """
     if isinstance(split, BlockText):
-        with open(require_block(block), "rb", buffering=0) as file:
+        with open(require_block(block), "rb", buffering=0, opener=DELETABLE) as file:
             lines = Lines(split.path, split.format, split.start)
             yield from _chunk_text(lines, _read_pieces(file), split.path, split.first_line, 0)
         return
@@ -241,7 +242,7 @@ def _read_block(
 ) -> Iterator[Batch]:
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
-    with open(block, "rb", buffering=0) as file:
+    with open(block, "rb", buffering=0, opener=DELETABLE) as file:
         pieces = _read_pieces(file)
         for numbers, records, bytes_in in _read_records(lines, pieces, position, wanted):
             positions = range(position, position + len(records))

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import IO
 
 from map_reduce.counters import counter
+from map_reduce.system import refuse_on_windows
 from map_reduce.util.running_task import running_task
 
 ERROR_LINES = 10
@@ -47,6 +48,7 @@ class ShellCommand:
         self._reads = True  # until it closes its input
 
     def start(self) -> Iterable[bytes]:
+        refuse_on_windows("a step with a shell command")
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", self._text],
             stdin=subprocess.PIPE,

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import glob
 import os
-import select
 import stat
-import termios
 import zlib
 from typing import NamedTuple
 
@@ -19,6 +16,7 @@ from map_reduce.mrjob.cat import is_compressed
 from map_reduce.mrjob.filesystem import Filesystem
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
+from map_reduce.system.files import is_pipe_empty
 from map_reduce.util.user_warnings import warn
 
 PACKED_NOTHING_BYTES_MAX = 320
@@ -108,11 +106,11 @@ def _is_empty(path: str, size: int | None) -> bool:
 def _is_standard_input_empty() -> bool:
     """Wait for its first byte or its end, and read nothing."""
     try:
-        if os.path.samestat(os.fstat(0), os.stat(os.devnull)):
-            return True
-        if stat.S_ISREG((status := os.fstat(0)).st_mode):
+        status = os.fstat(0)
+        if stat.S_ISCHR(status.st_mode) and not os.isatty(0):
+            return os.path.samestat(status, os.stat(os.devnull))
+        if stat.S_ISREG(status.st_mode):
             return not status.st_size
-        select.select([0], [], [])
-        return not any(fcntl.ioctl(0, termios.FIONREAD, bytes(4)))
+        return is_pipe_empty(0)
     except OSError:  # the job reports it when it reads the input
         return False

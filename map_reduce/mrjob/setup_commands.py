@@ -12,7 +12,6 @@ activated virtual environment.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
@@ -26,6 +25,8 @@ from pathlib import Path
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob.util import expand_path
+from map_reduce.system import refuse_on_windows
+from map_reduce.system.files import lock_file
 
 SHELL = "/bin/sh -e"
 
@@ -107,12 +108,13 @@ class SetupCommands:
         Raises:
             ConfigError: a command has failed; the error contains its output.
         """
+        refuse_on_windows("--setup, which needs a shell,")
         dump_file = folder / ".environment-after-setup"
         dump_command = shlex.join([sys.executable, "-ISc", _DUMP_ENVIRONMENT, str(dump_file)])
         script = "\n".join([*self._lines, f"cd {shlex.quote(str(folder))}", dump_command])
         lock = os.open(shared, os.O_RDONLY)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            lock_file(lock, wait=True)
             done = subprocess.run(
                 [*self._shell, "-c", script],
                 cwd=folder,
@@ -134,7 +136,7 @@ class SetupCommands:
             )
         if output:
             print(output, file=sys.stderr)
-        after = json.loads(dump_file.read_text())
+        after = json.loads(dump_file.read_bytes())
         dump_file.unlink()
         adopt_environment(
             {name: value for name, value in after.items() if name not in _SHELL_VARIABLES}

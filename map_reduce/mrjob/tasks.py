@@ -48,6 +48,7 @@ from map_reduce.mrjob.stages import (
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
+from map_reduce.system.paths import absolute_path
 from map_reduce.util.record_clock import task_setup
 from map_reduce.util.running_task import running_task
 
@@ -260,7 +261,7 @@ def _announce_input(uri: str, start: int, length: int) -> None:
 
 def to_uri(path: str) -> str:
     """The address of a file."""
-    return path if is_address(path) else f"file://{os.path.abspath(path)}"
+    return path if is_address(path) else f"file://{absolute_path(path)}"
 
 
 def _is_text(line: str) -> bool:

@@ -19,6 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import CERTS_VARIABLE
+from map_reduce.system.files import is_open_to_others, replace_file, user_id
 from map_reduce.util.advice import ClusterOrigin
 from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
@@ -86,7 +87,7 @@ def write_cluster_file(content: ClusterFile, path: Path) -> None:
         descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=path.name)  # mode 600
         with os.fdopen(descriptor, "wb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n")
-        os.replace(name, path)
+        replace_file(name, path)
     except OSError as error:
         raise _not_writable(path, error) from error
 
@@ -120,7 +121,7 @@ def read_cluster_file(path: Path) -> ClusterFile | None:
         return None
     except OSError as error:
         raise ConfigError(f"cluster file {path} cannot be read: {error.strerror}") from error
-    if status.st_uid != os.getuid() or status.st_mode & 0o022:
+    if status.st_uid != user_id() or is_open_to_others(path, status, 0o022):
         raise ConfigError(
             f"cluster file {path} may have been written by another user, who could then receive "
             "your functions and data; delete it, or set its owner and mode 600"

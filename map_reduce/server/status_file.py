@@ -38,6 +38,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.timeouts import SHOWN_S_MAX
+from map_reduce.system.files import replace_file
+from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_arguments
 from map_reduce.util.user_folders import scripts_folder
 
@@ -135,7 +137,7 @@ class StatusFileWriter:
         try:
             folder = self._folder = self._folder or self._find_folder()
             if self._has_viewer(folder / VIEWER_FILE):
-                self._path = self._path or folder / f"{os.uname().nodename}-{os.getpid()}"
+                self._path = self._path or folder / f"{host_name()}-{os.getpid()}"
                 from map_reduce.util.secret_values import mask  # late: few scripts are watched
 
                 write_private(self._path, mask(msgspec.msgpack.encode(self._collect(ended=ended))))
@@ -230,7 +232,7 @@ def write_private(path: Path, data: bytes) -> None:
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
-        os.replace(name, path)
+        replace_file(name, path)
     except BaseException:
         with contextlib.suppress(OSError):
             os.unlink(name)

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from map_reduce.errors import ConfigError
+from map_reduce.system.files import is_open_to_others, open_unfollowed, user_id
 from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
 from map_reduce.util.user_folders import state_folder
 
@@ -62,19 +63,19 @@ def user_token(path: Path) -> Token:
 
 def _read_token(path: Path) -> Token | None:
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = open_unfollowed(path)
     except FileNotFoundError:
         return None
     except OSError as error:
         raise ConfigError(f"the token file {path} cannot be read: {error.strerror}") from error
     try:
         status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode) or status.st_uid != os.getuid():
+        if not stat.S_ISREG(status.st_mode) or status.st_uid != user_id():
             raise ConfigError(
                 f"the token file {path} is not a file of this user; choose another one with the "
                 f"environment variable {TOKEN_VARIABLE}"
             )
-        if status.st_mode & 0o077:
+        if is_open_to_others(path, status, 0o077):
             raise ConfigError(
                 f"the token file {path} is open to other users (mode "
                 f"{stat.S_IMODE(status.st_mode):o}), who may have read it: delete it, and restart "

@@ -11,6 +11,7 @@ import stat
 from pathlib import Path
 
 from map_reduce.errors import ConfigError
+from map_reduce.system.files import advise_closing, is_open_to_others, user_id
 from map_reduce.util.fs import make_storage_error
 
 INNER_NAME = "node"
@@ -45,15 +46,15 @@ def make_private(folder: Path) -> None:
         status = folder.stat()
     except OSError as error:
         raise make_storage_error("data", folder, error) from error
-    me = os.geteuid()
+    me = user_id()
     if me and status.st_uid not in (0, me):  # root accepts the folder of any user
         raise ConfigError(
             f"cannot keep data in {folder}: it belongs to user {status.st_uid}, and this node runs "
             f"as user {me}; change its owner with chown, or choose another data folder "
             "(MR_DATA_FOLDER)"
         )
-    if status.st_mode & stat.S_IWOTH:
+    if is_open_to_others(folder, status, stat.S_IWOTH):
         raise ConfigError(
-            f"cannot keep data in {folder}: every user of this machine can write to it; run chmod "
-            f"o-w {folder}, or choose a new folder inside it (MR_DATA_FOLDER)"
+            f"cannot keep data in {folder}: every user of this machine can write to it; run "
+            f"{advise_closing(folder, 'o-w')}, or choose a new folder inside it (MR_DATA_FOLDER)"
         )

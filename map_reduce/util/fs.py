@@ -9,12 +9,19 @@ all.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from pathlib import Path
 from typing import Protocol
 
 from map_reduce.errors import ConfigError
+from map_reduce.system.files import (
+    lock_file,
+    open_descriptor,
+    replace_file,
+    sync_data,
+    sync_path,
+    write_at,
+)
 
 LOCK_NAME = "owner.lock"
 ADVICE = {
@@ -65,20 +72,11 @@ class Folder(Protocol):
     def close(self) -> None: ...
 
 
-def sync_path(path: Path) -> None:
-    """Return when the contents of a file, or the names in a folder, are on disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 class OsFile:
     """A file of the operating system."""
 
     def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        self._descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         self._end = 0
 
     def append(self, data: bytes) -> None:
@@ -88,16 +86,11 @@ class OsFile:
     def overwrite(self, offset: int, data: bytes) -> None:
         view = memoryview(data)
         while view:
-            written = os.pwrite(self._descriptor, view, offset)
+            written = write_at(self._descriptor, view, offset)
             view, offset = view[written:], offset + written
 
     def sync(self) -> None:
-        if hasattr(fcntl, "F_FULLFSYNC"):  # macOS: fsync leaves it in the disk's own cache
-            fcntl.fcntl(self._descriptor, fcntl.F_FULLFSYNC)
-        elif hasattr(os, "fdatasync"):
-            os.fdatasync(self._descriptor)
-        else:
-            os.fsync(self._descriptor)
+        sync_data(self._descriptor)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -116,7 +109,7 @@ class OsFolder:
         self._path = path
         self._lock = open(path / LOCK_NAME, "a")  # noqa: SIM115  # held until close
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._lock.fileno())
         except BlockingIOError:
             self._lock.close()
             raise ConfigError(
@@ -137,7 +130,7 @@ class OsFolder:
         return OsFile(self._path / name)
 
     def rename(self, old: str, new: str) -> None:
-        (self._path / old).replace(self._path / new)
+        replace_file(self._path / old, self._path / new)
 
     def sync(self) -> None:
         sync_path(self._path)

@@ -11,17 +11,24 @@ small job does with files.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from map_reduce.system.files import (
+    DELETABLE,
+    discard_file,
+    lock_file,
+    open_descriptor,
+    remove_tree,
+    replace_file,
+    user_id,
+)
 from map_reduce.util.fs import LOCK_NAME
 
 PREFIX = "map-reduce-"
-
-MAKING_PREFIX = ".making-map-reduce-"
 
 
 def temporary_folder() -> str:
@@ -37,8 +44,8 @@ def temporary_folder() -> str:
 def unnamed_file(folder: Path) -> BinaryIO:
     """Open a new file without a name in a folder of this process."""
     path = folder / os.urandom(8).hex()
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-    path.unlink()
+    descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+    discard_file(path)
     return open(descriptor, "w+b")
 
 
@@ -49,16 +56,19 @@ def copy_file(file: Path, to: Path) -> None:
     shutil.copyfile(file, to)
 
 
-def remove(folder: Path) -> None:
-    """Delete a folder with all that it holds, as far as possible."""
-    try:
-        folder.rmdir()  # most are empty
-    except FileNotFoundError:
-        pass
-    except OSError:
-        import shutil
+remove = remove_tree
 
-        shutil.rmtree(folder, ignore_errors=True)
+
+@contextlib.contextmanager
+def temporary_path() -> Iterator[str]:
+    """Yield the path of a new, private file, which is not open. It is deleted at the end, but stays
+    readable for an ``OpenFile``."""
+    path = os.path.join(temporary_folder(), PREFIX + os.urandom(8).hex())
+    os.close(open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+    try:
+        yield path
+    finally:
+        discard_file(path)
 
 
 class ScratchFolder:
@@ -67,15 +77,13 @@ class ScratchFolder:
     def __init__(self) -> None:
         remove_abandoned()
         self._owner_pid = os.getpid()
-        unlocked = Path(temporary_folder(), MAKING_PREFIX + os.urandom(8).hex())
-        unlocked.mkdir(mode=0o700)
-        self._lock = open(unlocked / LOCK_NAME, "w")  # noqa: SIM115  # held while the node lives
-        fcntl.flock(self._lock, fcntl.LOCK_EX)
-        # Rename the folder only now: under this name others would find it without a lock, and
-        # delete it.
-        self.path = unlocked.rename(
-            unlocked.with_name(PREFIX + unlocked.name.removeprefix(MAKING_PREFIX))
-        )
+        self.path = Path(temporary_folder(), PREFIX + os.urandom(8).hex())
+        self.path.mkdir(mode=0o700)
+        unlocked = self.path / f"{LOCK_NAME}.new"
+        self._lock = open(unlocked, "wb", opener=DELETABLE)  # noqa: SIM115  # held until close
+        lock_file(self._lock.fileno())
+        # Under its final name, others would have found the file unlocked, and deleted the folder.
+        replace_file(unlocked, self.path / LOCK_NAME)
 
     def folder(self, name: str) -> Path:
         """Return a subfolder; it is made if missing."""
@@ -86,11 +94,18 @@ class ScratchFolder:
     def close(self) -> None:
         if os.getpid() != self._owner_pid:
             return  # the folder belongs to the parent process
+        self._lock.close()
         with contextlib.suppress(OSError):
             if os.listdir(self.path) == [LOCK_NAME]:
-                (self.path / LOCK_NAME).unlink()
-        remove(self.path)
-        self._lock.close()
+                discard_file(self.path / LOCK_NAME)
+        _remove_or_abandon(self.path)
+
+
+def _remove_or_abandon(folder: Path) -> None:
+    """Delete a folder. If a program holds one of its files, leave it to a later process."""
+    remove_tree(folder)
+    with contextlib.suppress(OSError):  # usually it is gone
+        (folder / LOCK_NAME).touch()
 
 
 def remove_abandoned() -> None:
@@ -103,8 +118,8 @@ def remove_abandoned() -> None:
     for folder in folders:
         # Other processes can delete files meanwhile, and some belong to other users.
         with contextlib.suppress(OSError):
-            if folder.is_symlink() or folder.stat().st_uid != os.getuid():
+            if folder.is_symlink() or folder.stat().st_uid != user_id():
                 continue
-            with open(os.path.join(folder, LOCK_NAME), "r+") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                remove(Path(folder))
+            with open(os.path.join(folder, LOCK_NAME), "r+b", opener=DELETABLE) as lock:
+                lock_file(lock.fileno())
+            _remove_or_abandon(Path(folder))

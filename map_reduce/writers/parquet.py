@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import OutputError, shortened
+from map_reduce.system.files import delete_file, replace_file
 from map_reduce.writers.arrow_table import build_table, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
@@ -102,9 +103,9 @@ def _rewrite(path: Path, schema: Any, convert: Callable[[Any], Any]) -> None:
         with parquet.ParquetFile(path) as file:
             tables = (_cast_table(convert(table), schema) for table in _groups(file))
             _write(temporary, tables, schema, file.schema_arrow.metadata)
-        temporary.replace(path)
+        replace_file(temporary, path)
     finally:
-        temporary.unlink(missing_ok=True)
+        delete_file(temporary)
 
 
 def join_parquet(paths: Sequence[Path], joined: Path) -> None:

@@ -9,7 +9,6 @@ copy and the calls lack the values of secret variables, which are taken from the
 
 from __future__ import annotations
 
-import os
 import pickle
 import sys
 import tempfile
@@ -29,6 +28,7 @@ from map_reduce.messages import Failure, Tally
 from map_reduce.pickling import PROCESS
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
+from map_reduce.system.files import delete_file, replace_file
 from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.data_folder import make_private
 from map_reduce.util.environment import known_secrets
@@ -144,10 +144,10 @@ def store_functions(job_id: str, job: Job) -> None:
     make_private(folder)
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
         file.write(data)
-    os.replace(file.name, folder / job_id)
+    replace_file(file.name, folder / job_id)
     paths = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime)
     for path in paths[:-JOBS_MAX]:
-        path.unlink(missing_ok=True)
+        delete_file(path)
 
 
 def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:

@@ -38,6 +38,7 @@ from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
+from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_address
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.formats import Header, item_encoder
@@ -64,7 +65,7 @@ def staging_in(
         return
     storage = Storage(options=encode_storage_options(storage_options))
     with open_staging(destination, storage, options.mode) as made:
-        staging = Staging(made, storage, to_other_header(header), os.uname().nodename)
+        staging = Staging(made, storage, to_other_header(header), host_name())
         goes_on = False
         try:
             yield staging if made else None

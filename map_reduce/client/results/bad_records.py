@@ -20,6 +20,7 @@ from map_reduce.messages.base import msgpack_decoder
 from map_reduce.pickling.skipped_records import SkippedRecord, decode_frame, read_frame
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
+from map_reduce.system.files import delete_file
 from map_reduce.writers.values import json_encoder
 
 IN_MEMORY_BYTES_MAX = 1 << 20
@@ -55,7 +56,7 @@ class BadRecords:
             listed = fetch_result(tally.bad_list, path, session).read_bytes()
             blocks = msgpack_decoder(tuple[BlockRef, ...]).decode(listed)
         for ref in blocks:
-            path.unlink(missing_ok=True)
+            delete_file(path)
             with open(fetch_result(ref, path, session), "rb") as block:
                 shutil.copyfileobj(block, self._file)
 

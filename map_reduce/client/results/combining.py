@@ -14,6 +14,7 @@ from typing import Any
 from map_reduce.errors import OutputError, shortened
 from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
 from map_reduce.readers.csv.dialect import long_fields
+from map_reduce.system.files import delete_file
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_of_names
 from map_reduce.writers.compressors import make_compressor
@@ -39,7 +40,7 @@ def join_files(paths: Sequence[Path], joined: Path, format: str, *, has_header: 
                     read_raw_row(source)
                 while data := source.read(PIECE_BYTES):
                     target.write(packer.compress(data) if packer else data)
-            path.unlink()
+            delete_file(path)
         if packer:
             target.write(packer.flush())
 

@@ -14,6 +14,7 @@ from map_reduce.client.results.publishing import Destination, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_address, is_address
+from map_reduce.system.paths import real_path
 from map_reduce.util.redaction import redact_address
 
 
@@ -75,7 +76,7 @@ def locate_folder(folder: str | os.PathLike[str]) -> str:
     """Return the absolute path or the address of a folder that :func:`open_place` has accepted."""
     name = os.fspath(folder)
     path = local_path(name) if is_address(name) else name
-    return path.rstrip("/") if is_address(path) else os.path.realpath(path)
+    return path.rstrip("/") if is_address(path) else real_path(path)
 
 
 def _open_local(path: Path, options: SaveOptions) -> SavePlace:

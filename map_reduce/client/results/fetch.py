@@ -24,6 +24,7 @@ from map_reduce.messages import BlockRef, JobStatus, OutputPart, names
 from map_reduce.pickling.results import Lists, read_result_lists
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
+from map_reduce.system.files import DELETABLE, discard_file, remove_tree
 
 ResultPairs = list[tuple[Any, Any]]
 
@@ -61,11 +62,16 @@ def _open_part(part: OutputPart, session: Session) -> Iterator[BinaryIO]:
         return
     import tempfile  # late: small results come with the job's end
 
-    with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
-        path = fetch_result(part.ref, Path(folder) / "part", session)
-        file = open(path, "rb")  # noqa: SIM115  it outlives its name, so nothing can be left behind
-    with file:
-        yield file
+    folder = Path(tempfile.mkdtemp(prefix="map-reduce-results-"))
+    try:
+        path = fetch_result(part.ref, folder / "part", session)
+        with open(path, "rb", opener=DELETABLE) as file:
+            discard_file(path)  # the file outlives its name, so a killed script leaves nothing
+            with contextlib.suppress(OSError):
+                folder.rmdir()
+            yield file
+    finally:
+        remove_tree(folder)
 
 
 def read_part_pairs(part: OutputPart, session: Session, job_id: str) -> Iterator[ResultPairs]:

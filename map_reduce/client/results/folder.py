@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import logging
 import os
@@ -25,6 +24,8 @@ from map_reduce.client.results.publishing import (
     unmarked_error,
 )
 from map_reduce.errors import OutputError
+from map_reduce.system.files import DELETABLE, delete_file, lock_file, replace_file, sync_path
+from map_reduce.system.paths import long_folder
 from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
@@ -38,14 +39,14 @@ class FolderDestination:
 
     def __init__(self, path: Path, mode: str = "error") -> None:
         self.earlier: list[str] = []
-        self._path = path
+        self._shown, self._path = path, Path(long_folder(path))
         self._mode = mode
         self._scratch_files = 0
         self._names: list[str] = []
         self._cleanup = contextlib.ExitStack()
 
     def __str__(self) -> str:
-        return str(self._path)
+        return str(self._shown)
 
     def check(self) -> None:
         """Check what the folder has, after deleting the files of an interrupted save. If it is
@@ -92,7 +93,7 @@ class FolderDestination:
     def fetch(self, name: str) -> Path:
         """Return a hidden link to an earlier file, or else a copy."""
         path = self.scratch()
-        path.unlink()
+        delete_file(path)
         try:
             os.link(self._path / name, path)
         except OSError:
@@ -132,19 +133,18 @@ class FolderDestination:
             self._note_leftovers(self._names)
             for name in self._names:
                 if replaced:  # after a power cut, these may be the only copies
-                    with open(self._unfinished(name), "rb") as file:
-                        os.fsync(file.fileno())
-                self._unfinished(name).rename(self._path / name)
+                    sync_path(self._unfinished(name))
+                replace_file(self._unfinished(name), self._path / name)
             self._note_leftovers(replaced)
             if not replaced:
-                return [self._path / name for name in self._names]
+                return [self._shown / name for name in self._names]
             self._delete(replaced)
             self._note_leftovers(())
             return self._number_from_zero()
 
     def _check_marks(self, names: Sequence[str]) -> None:
         if names and (path := marks.find_unmarked(self._path, map(self._path.joinpath, names))):
-            raise unmarked_error(self, str(path.relative_to(self._path)))
+            raise unmarked_error(self, path.relative_to(self._path).as_posix())
 
     def _number_from_zero(self) -> list[Path]:
         """Rename the parts to the numbers that are free again. Each step keeps their order."""
@@ -153,7 +153,8 @@ class FolderDestination:
         for match in filter(None, map(PART.fullmatch, self._names)):
             folder = match["folder"]
             name = f"{folder}part-{counts[folder]:05}{match['ending']}"
-            paths.append((self._path / match[0]).rename(self._path / name))
+            replace_file(self._path / match[0], self._path / name)
+            paths.append(self._shown / name)
             counts[folder] += 1
         return paths
 
@@ -176,7 +177,7 @@ class FolderDestination:
     def _delete(self, names: Iterable[str]) -> None:
         """Delete files, and the partition folders that become empty."""
         for name in names:
-            (self._path / name).unlink(missing_ok=True)
+            delete_file(self._path / name)
             for folder in Path(name).parents[:-1]:
                 with contextlib.suppress(OSError):  # it has other files
                     (self._path / folder).rmdir()
@@ -184,9 +185,9 @@ class FolderDestination:
     @contextlib.contextmanager
     def _locked_manifest(self) -> Iterator[BinaryIO]:
         """Lock the manifest and yield it. Raises OutputError if another program saves there."""
-        with open(self._path / MANIFEST, "a+b") as manifest:
+        with open(self._path / MANIFEST, "a+b", opener=DELETABLE) as manifest:
             try:
-                fcntl.flock(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(manifest.fileno())
             except BlockingIOError:
                 raise already_saving_error(self) from None
             except OSError as error:

@@ -12,9 +12,11 @@ no further file, because programs read all that it has.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterable
 from pathlib import Path
+
+from map_reduce.system.files import read_attribute, replace_file, write_attribute
+from map_reduce.system.paths import long_folder, real_path
 
 log = logging.getLogger(__name__)
 
@@ -35,16 +37,14 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
     any. Raises OSError."""
     stamps = set()
     for path in written:
-        try:
-            os.setxattr(path, _ATTRIBUTE, _stamp(path))
-        except (AttributeError, OSError):  # the system or the disk has no attributes
+        if not write_attribute(path, _ATTRIBUTE, _stamp(path)):
             stamps.add(_stamp(path))
     if stamps:
         stamps |= _read_note(target) & {_stamp(path) for path in earlier if path.exists()}
         note = _note(target)
         try:
             (new := Path(f"{note}.new")).write_bytes(b" ".join(stamps))
-            new.replace(note)
+            replace_file(new, note)
         except OSError as error:  # the results are good without it
             log.info("no later save can overwrite %s: %s", target, error)
 
@@ -53,20 +53,13 @@ def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:
     """Return a file of a local target that no save has written as it is. Raises OSError."""
     noted = _read_note(target)
     for path in paths:
-        if (stamp := _stamp(path)) not in noted and stamp != _read_attribute(path):
+        if (stamp := _stamp(path)) not in noted and stamp != read_attribute(path, _ATTRIBUTE):
             return path
     return None
 
 
-def _read_attribute(path: Path) -> bytes:
-    try:
-        return os.getxattr(path, _ATTRIBUTE)
-    except (AttributeError, OSError):
-        return b""
-
-
 def _note(target: Path) -> Path:
-    return Path(note_of(os.path.realpath(target)))
+    return Path(long_folder(note_of(real_path(target))))
 
 
 def _read_note(target: Path) -> set[bytes]:

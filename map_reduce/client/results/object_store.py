@@ -25,6 +25,7 @@ from map_reduce.client.results.publishing import (
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import Storage
+from map_reduce.system.files import delete_file
 from map_reduce.util.redaction import S3_SCHEMES, redact_address
 
 if TYPE_CHECKING:
@@ -238,7 +239,7 @@ class StoreDestination:
                     raise staged.lost_error("it is missing") from None
             staged.fetch(path)
         file = uploads.upload(self._files, path, key, check, **self._upload_options)
-        path.unlink()
+        delete_file(path)
         return file
 
     def _commit(self, name: str) -> None:

@@ -24,6 +24,8 @@ from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
+from map_reduce.system.files import delete_file, replace_file
+from map_reduce.system.paths import is_reserved_name
 from map_reduce.writers.columns import JOB, ColumnRule
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import (
@@ -156,9 +158,9 @@ class _ParquetFiles:
             converted = path.with_name(f".{path.name}.parquet.unfinished")
             try:
                 write_parquet(converted, partial(tables, path))
-                converted.replace(path)
+                replace_file(converted, path)
             finally:
-                converted.unlink(missing_ok=True)
+                delete_file(converted)
         align_schemas([path for _, path in written])
         return written
 
@@ -307,10 +309,12 @@ def fetch_part(part: OutputPart, path: Path, session: Session) -> None:
 def _take_ownership(path: Path) -> None:
     """Replace the file with a copy that belongs to this process's user. The node keeps its file for
     later reads, and its workers can run as another user."""
-    with open(path, "rb") as original:
-        path.unlink()
-        with open(path, "wb") as copy:
-            shutil.copyfileobj(original, copy, 1 << 20)
+    copy = path.with_name(f".{path.name}.copy.unfinished")
+    try:
+        shutil.copyfile(path, copy)
+        replace_file(copy, path)
+    finally:
+        delete_file(copy)
 
 
 def save_error(destination: Destination, error: OSError) -> OutputError:
@@ -328,7 +332,7 @@ def file_name(text: str) -> str:
         if len(data) > NAME_BYTES_MAX:
             digest = blake2b(data, digest_size=8).hexdigest()
             return f"{data[:NAME_BYTES_MAX].decode(errors='ignore')}%{digest}"
-    return text
+    return f"%{ord(text[0]):02X}{text[1:]}" if is_reserved_name(text) else text
 
 
 def _escape(match: re.Match[str]) -> str:
@@ -350,9 +354,9 @@ def _compress(path: Path, packing: str) -> None:
             while data := source.read(1 << 20):
                 file.write(pack.compress(data))
             file.write(pack.flush())
-        packed.replace(path)
+        replace_file(packed, path)
     finally:
-        packed.unlink(missing_ok=True)
+        delete_file(packed)
 
 
 def _pickle_pairs(pairs: ResultPairs) -> bytes:

@@ -13,18 +13,18 @@ from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import OutputError
+from map_reduce.system.files import replace_file
+from map_reduce.system.paths import long_folder
 
 
 class LocalFile(FolderDestination):
     """A file of this machine. It is written in a hidden folder beside it, and then renamed."""
 
     def __init__(self, path: Path, *, overwrites: bool) -> None:
-        self._shown, self._target = path, Path(os.path.realpath(path))
+        self._target = Path(long_folder(os.path.realpath(path)))
         super().__init__(self._target.parent / f".{self._target.name}.saving")
+        self._shown = path
         self._overwrites = overwrites
-
-    def __str__(self) -> str:
-        return str(self._shown)
 
     def check(self) -> None:
         """Check that the file is missing or can be replaced, and that its folder can be written."""
@@ -44,7 +44,7 @@ class LocalFile(FolderDestination):
             if self._target.exists():
                 written.chmod(self._target.stat().st_mode)
             marks.mark(self._target, [written], [self._target])  # the rename can still fail
-            written.replace(self._target)
+            replace_file(written, self._target)
         return [self._shown]
 
     def _check_target(self) -> None:

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import logging
 import os
 import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 from map_reduce.client.inputs.finding.local_search import STAGING
 from map_reduce.errors import InputError, OutputError
 from map_reduce.execution.pipeline.staging import TOKEN, StagedFile
 from map_reduce.messages import Storage
 from map_reduce.readers.storage.local import is_address
+from map_reduce.system.files import DELETABLE, delete_file, lock_file, remove_tree, replace_file
+from map_reduce.system.paths import long_folder, with_slashes
 from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
@@ -31,6 +32,10 @@ log = logging.getLogger(__name__)
 
 ABANDONED_AFTER_S = 7 * 24 * 3600
 """Without locks, a staging folder of this age is taken for that of a script that was killed."""
+
+_tokens: dict[str, BinaryIO] = {}
+"""The locked token of each staging folder of this process. Windows deletes no folder with an open
+file."""
 
 
 class ReachableFile(NamedTuple):
@@ -46,7 +51,7 @@ class ReachableFile(NamedTuple):
             if is_address(file.folder):
                 _open_store(f"{file.folder}/{file.name}", self.storage).download(str(path))
             else:
-                _take(Path(file.folder, file.name), path)
+                _take(Path(long_folder(file.folder), file.name), path)
         except (FileNotFoundError, InputError) as error:
             raise self.lost_error(getattr(error, "strerror", None) or str(error)) from None
         if (size_bytes := path.stat().st_size) != file.size_bytes:
@@ -69,11 +74,11 @@ class Outlines(dict[Path, ReachableFile]):
 
 
 def _take(source: Path, target: Path) -> None:
-    target.unlink()
+    delete_file(target)
     try:
         os.link(source, target)  # if the save fails, it can be repeated
     except OSError as error:
-        (shutil.copyfile if error.errno == errno.EXDEV else os.rename)(source, target)
+        (shutil.copyfile if error.errno == errno.EXDEV else replace_file)(source, target)
 
 
 def _open_store(address: str, storage: Storage) -> RemoteStore:
@@ -97,7 +102,7 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
             if is_address(folder):
                 _make_in_store(folder, storage, mode)
             else:
-                _make_on_disk(Path(folder), mode, locks)
+                _make_on_disk(folder, mode, locks)
         except Exception as error:  # noqa: BLE001  the script then writes the files, or says why not
             log.info("tasks cannot write into %s: %s", destination, type(error).__name__)
             remove_staging(folder, storage)
@@ -112,21 +117,28 @@ def _remove_if_empty(folders: list[Path]) -> None:
             folder.rmdir()
 
 
-def _make_on_disk(folder: Path, mode: str, locks: contextlib.ExitStack) -> None:
+def _make_on_disk(path: str, mode: str, locks: contextlib.ExitStack) -> None:
+    folder = Path(long_folder(path))
     folder.parent.mkdir(parents=True, exist_ok=True)
     for other in folder.parent.iterdir():
         if STAGING.fullmatch(other.name) and _is_abandoned_on_disk(other, mode):
-            remove_staging(str(other), Storage())
+            remove_staging(with_slashes(str(other)), Storage())
     folder.mkdir(0o700)
-    token = locks.enter_context(open(folder / TOKEN, "xb"))  # noqa: SIM115
+    token = _tokens[path] = open(folder / TOKEN, "xb")  # noqa: SIM115
+    locks.callback(_close_token, path)
     with contextlib.suppress(OSError):  # some network file systems have no locks
-        fcntl.flock(token, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(token.fileno())
+
+
+def _close_token(folder: str) -> None:
+    if (token := _tokens.pop(folder, None)) is not None:
+        token.close()
 
 
 def _is_abandoned_on_disk(folder: Path, mode: str) -> bool:
     try:
-        with open(folder / TOKEN, "r+b") as token:
-            fcntl.flock(token, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with open(folder / TOKEN, "r+b", opener=DELETABLE) as token:
+            lock_file(token.fileno())
     except (BlockingIOError, PermissionError):
         return False
     except OSError:
@@ -156,11 +168,12 @@ def remove_staging(folder: str, storage: Storage) -> None:
     try:
         if is_address(folder):
             _remove_from_store(_open_store(folder, storage))
-        elif os.path.isdir(folder):
-            Path(folder, TOKEN).unlink(missing_ok=True)
-            shutil.rmtree(folder, ignore_errors=True)  # a task can be adding a file just now
-            if os.path.isdir(folder):
-                shutil.rmtree(folder)
+        elif os.path.isdir(path := long_folder(folder)):
+            _close_token(folder)
+            delete_file(Path(path, TOKEN))
+            remove_tree(path)  # a task can be adding a file just now
+            if os.path.isdir(path):
+                shutil.rmtree(path)
     except Exception as error:  # noqa: BLE001  the next save there tries again
         log.warning("%s could not be deleted: %s", folder, type(error).__name__)
 

@@ -49,6 +49,7 @@ from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, rank_errors
 from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.stamps import is_unchanged
+from map_reduce.system.files import delete_file
 from map_reduce.util.user_warnings import join_warnings
 
 PIECE_S = 4.0
@@ -241,7 +242,7 @@ class CachedAttempt:
             )
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
-            path.unlink()
+            delete_file(path)
             return
         combiner = ADDED_UP if has_sums else ""
         if self._functions.combine is not None:

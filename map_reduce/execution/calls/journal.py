@@ -19,6 +19,7 @@ from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decode
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.aliases import adopt_tokens
+from map_reduce.system.files import DELETABLE, delete_file, discard_file, replace_file
 from map_reduce.util.secret_values import reveal
 
 _LENGTH_BYTES = 8
@@ -87,7 +88,7 @@ class JournalWriter:
         self._rows.append(row)
         self.size_bytes += len(row.pickled)
         if self._open is None and self._open_path is not None:
-            self._open = self._open_path.open("wb")
+            self._open = open(self._open_path, "wb", opener=DELETABLE)  # noqa: SIM115
             self._open.write(_frame(self._tokens))
         if self._open is not None:
             self._open.write(_frame(row))
@@ -100,7 +101,7 @@ class JournalWriter:
             self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
         if self._open is not None and self._open_path is not None:
             file, self._open = self._open, None
-            self._open_path.unlink(missing_ok=True)
+            discard_file(self._open_path)
             file.close()
 
 
@@ -118,7 +119,9 @@ def close_journal(path: Path) -> str:
         return ""
     tokens = msgpack_decoder(ObjectTokens).decode(frames[0])
     rows = [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
-    path.unlink()  # a process that cleans up can still write to it
+    # A process that cleans up can still write to it. On Windows, it would also keep the name.
+    replace_file(path, written := path.with_name(f"{path.name}.{os.urandom(4).hex()}"))
+    discard_file(written)
     return _write(path, _JournalFile(tokens, rows))
 
 
@@ -144,7 +147,7 @@ def keep_reusable_rows(path: Path) -> bool:
     journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
     rows = [msgspec.structs.replace(row, printed=[]) for row in journal.rows if not row.has_failed]
     if rows and rows != journal.rows:
-        path.unlink()  # it can be a hard link to a block
+        delete_file(path)  # it can be a hard link to a block
         path.write_bytes(msgspec.msgpack.encode(_JournalFile(journal.tokens, rows)))
     return bool(rows)
 

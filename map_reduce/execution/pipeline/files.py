@@ -17,6 +17,7 @@ from map_reduce.execution.reduce.output_writer import (
     TextWriter,
 )
 from map_reduce.messages.work import OutputPart
+from map_reduce.system.files import delete_file
 from map_reduce.writers.columns import (
     EMPTY_COLUMN,
     PIPELINE,
@@ -141,7 +142,7 @@ class _CsvWriter(TextWriter):
         )
         self.bytes = self._path.stat().st_size
         if part.ref is None:
-            self._path.unlink()
+            delete_file(self._path)
         return replace(part, columns=_columns_to_report(names))
 
 

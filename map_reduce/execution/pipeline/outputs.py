@@ -23,6 +23,7 @@ from map_reduce.execution.shuffle.serialization import (
     pickling_error,
 )
 from map_reduce.messages.work import OutputPart
+from map_reduce.system.files import delete_file
 from map_reduce.util.native import kinds_of
 from map_reduce.util.ordering import IncomparableError, in_order
 from map_reduce.util.text_traps import KEYS_MAX
@@ -88,7 +89,7 @@ class ReversingWriter(ItemWriter):
 
     def close(self) -> None:
         self._waiting.close()
-        self._waiting_path.unlink(missing_ok=True)
+        delete_file(self._waiting_path)
         super().close()
 
 

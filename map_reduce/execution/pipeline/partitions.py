@@ -33,6 +33,7 @@ from map_reduce.readers.tables.partition_columns import (
     TYPES_KEY,
     name_partition_folder,
 )
+from map_reduce.system.files import delete_file
 from map_reduce.writers.columns import split_item
 from map_reduce.writers.formats import as_item_format, item_encoder, look_up_format, split_format
 from map_reduce.writers.unwritable import unwritable_item_error
@@ -160,8 +161,8 @@ class PartitionWriter(ResultWriter):
 
     def close(self) -> None:
         self._waiting.close()
-        self._waiting_path.unlink(missing_ok=True)
-        self._file_path.unlink(missing_ok=True)
+        delete_file(self._waiting_path)
+        delete_file(self._file_path)
         super().close()
 
 

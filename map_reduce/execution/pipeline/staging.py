@@ -33,6 +33,9 @@ from map_reduce.execution.stages import StageTask
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.storage.local import is_address
+from map_reduce.system.files import copy_owner, delete_file
+from map_reduce.system.names import host_name
+from map_reduce.system.paths import long_folder
 from map_reduce.util.running_task import running_task
 from map_reduce.writers.columns import PIPELINE, columns_of_names, name_columns
 from map_reduce.writers.compressors import make_compressor
@@ -138,7 +141,7 @@ class StagingWriter:
             reason = type(error).__name__  # its text can contain credentials
             log.debug("%s cannot be used here: %s", folder, reason)
             return part
-        self._output.unlink()
+        delete_file(self._output)
         with contextlib.closing(ResultWriter(self._output, digests=self._digests)) as writer:
             writer.add_pickled([(files, part.records)])
             listing = writer.finish()
@@ -154,12 +157,12 @@ class StagingWriter:
                 name, size_bytes = os.urandom(12).hex(), path.stat().st_size
                 outline = _make_outline(path, part)
                 place.put(path, name)
-                path.unlink()
+                delete_file(path)
                 files.append(
                     StagedFile(staging.folder, name, size_bytes, partition, part, header, outline)
                 )
         finally:
-            path.unlink(missing_ok=True)
+            delete_file(path)
         return files
 
     def _cut(self, whole: OutputPart, path: Path) -> Iterator[tuple[str, OutputPart]]:
@@ -224,9 +227,9 @@ class _FolderPlace:
     are like those that the script writes. It raises OSError."""
 
     def __init__(self, staging: Staging) -> None:
-        self._folder = Path(staging.folder)
+        self._folder = Path(long_folder(staging.folder))
         self._token = (self._folder / TOKEN).stat()
-        self._is_remote = staging.host != os.uname().nodename
+        self._is_remote = staging.host != host_name()
 
     def put(self, path: Path, name: str) -> None:
         target, token = self._folder / name, self._token
@@ -236,7 +239,7 @@ class _FolderPlace:
             if target.stat().st_mode != token.st_mode:
                 target.chmod(token.st_mode)
         except OSError:
-            target.unlink(missing_ok=True)  # the disk can be full
+            delete_file(target)  # the disk can be full
             raise
 
     def _has_right_owner(self, path: Path) -> bool:
@@ -255,7 +258,7 @@ class _FolderPlace:
     def _copy(self, path: Path, target: Path) -> None:
         with open(path, "rb") as source, open(target, "xb") as copy:
             if not self._has_right_owner(target):
-                os.fchown(copy.fileno(), self._token.st_uid, self._token.st_gid)
+                copy_owner(self._token, copy.fileno())
             while data := source.read(PIECE_BYTES):
                 running_task().keep_alive()
                 copy.write(data)

@@ -35,6 +35,7 @@ from map_reduce.execution.shuffle.serialization import (
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
+from map_reduce.system.files import delete_file, replace_file
 from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import FileKind, look_up_format, split_format
@@ -281,11 +282,11 @@ class TableWriter(ResultWriter):
         path = self._path.with_name(f"{self._path.name}.parquet")
         self._write_parquet(path, batches)
         self.bytes = path.stat().st_size
-        path.replace(self._path)
+        replace_file(path, self._path)
         part = OutputPart(pickled_part.records, b"", None, "parquet", is_as_job=self.is_as_job)
         if self.bytes <= INLINE_BYTES_MAX:
             data = self._path.read_bytes()
-            self._path.unlink()
+            delete_file(self._path)
             return replace(part, inline=data)
         digest = new_digest()
         with open(self._path, "rb") as file:

@@ -10,7 +10,6 @@ need no order::
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -22,6 +21,7 @@ from map_reduce.execution.shuffle.segments import (
     decode_segment,
     read_header,
 )
+from map_reduce.system.files import delete_file, read_at
 
 
 class RunFile:
@@ -59,7 +59,7 @@ class RunFile:
         """Yield the segments of a partition, run by run, each with its header. Raises OSError."""
         for offset, length in self._places[partition]:
             assert self._file is not None
-            yield os.pread(self._file.fileno(), length, offset)
+            yield read_at(self._file.fileno(), length, offset)
 
     def decoded(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
         """Yield the decoded segments of a partition, each with a name for messages."""
@@ -73,7 +73,7 @@ class RunFile:
         if self._file is not None:
             self._file.close()
             self._file = None
-            self._path.unlink(missing_ok=True)
+            delete_file(self._path)
         self.runs = self.bytes = 0
         self._places = [[] for _ in range(self.partitions)]
 

@@ -27,6 +27,7 @@ from map_reduce.execution.shuffle.segments import (
 )
 from map_reduce.messages.local_files import LocalSource
 from map_reduce.messages.work import ReduceWork
+from map_reduce.system.files import open_descriptor, read_at
 
 UNUSABLE_SOURCES_MAX = 10_000
 """More sources would not fit in a message. The next attempt finds the others."""
@@ -83,7 +84,7 @@ class ShuffleReader:
         last = -1
         file = opened.descriptor(source.path)
         while position < end:
-            header = read_header(os.pread(file, min(HEADER.size, end - position), position), name)
+            header = read_header(read_at(file, min(HEADER.size, end - position), position), name)
             body = position + HEADER.size
             position = body + header.body_bytes
             if position > end:
@@ -117,9 +118,7 @@ class ShuffleReader:
         with closing(_OpenFileCache()) as opened:
             for number, header, body in self._locations[partition]:
                 name = self._names[number]
-                data = os.pread(
-                    opened.descriptor(self._files[number].path), header.body_bytes, body
-                )
+                data = read_at(opened.descriptor(self._files[number].path), header.body_bytes, body)
                 try:
                     segment = decode_segment(header, data, name)
                 except BlockCorruptError as error:
@@ -150,7 +149,7 @@ class _OpenFileCache:
         """The descriptor of the file, until the next call. Raises OSError."""
         if path is not self._path and path != self._path:
             self.close()
-            self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._descriptor = open_descriptor(path, os.O_RDONLY)
             self._path = path
         return self._descriptor
 

@@ -33,6 +33,7 @@ from map_reduce.execution.shuffle.values_in_use import (
     objects_in_use,
     positions_with,
 )
+from map_reduce.system.files import read_at
 
 PIECES_KEPT = 8
 """How many pieces are in memory, for all keys of a partition."""
@@ -67,7 +68,7 @@ class _Storage:
 
     def read(self, offset: int, length: int) -> bytes:
         assert self._file is not None
-        return os.pread(self._file.fileno(), length, offset)
+        return read_at(self._file.fileno(), length, offset)
 
     def __del__(self) -> None:
         if self._file is not None:

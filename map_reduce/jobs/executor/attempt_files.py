@@ -9,6 +9,7 @@ from typing import NamedTuple
 from map_reduce.messages import MapOutput
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, PIECE_FILE, PIECE_RESULTS_FILE
+from map_reduce.system.files import discard_file
 
 
 class PieceFiles(NamedTuple):
@@ -34,7 +35,7 @@ class AttemptFiles:
 
     def __init__(self) -> None:
         self.take_piece: Callable[[PieceFiles], None] = lambda piece: None
-        self.take_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
+        self.take_entry: Callable[[str, Path], None] = lambda name, path: discard_file(path)
         self.bad_records: Path | None = None
         self._results: Path | None = None
 

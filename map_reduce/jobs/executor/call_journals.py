@@ -20,6 +20,7 @@ from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
+from map_reduce.system.files import discard_file, replace_file
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ class CallJournals:
         """Store a journal, and delete its file. If its attempt is stopped, only the cache gets it:
         the job has probably ended, and nodes would refuse its blocks."""
         if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
-            path.unlink(missing_ok=True)
+            discard_file(path)
             return
         try:
             ref = BlockRef(
@@ -67,7 +68,7 @@ class CallJournals:
             owner = EntryOwner(attempt.job_id, calls.label)
             self._cache.put(calls.limits.cache_key, name, path, owner)
         else:
-            path.unlink(missing_ok=True)
+            discard_file(path)
 
     def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
         """Fetch the journals that earlier attempts have written about this one's records."""
@@ -90,7 +91,7 @@ class CallJournals:
                 unfinished.mkdir(parents=True, exist_ok=True)
                 for entry in self._cache.find([key]).get(key, ()):
                     self._cache.fetch(entry, unfinished / entry.name)
-                unfinished.replace(folder)
+                replace_file(unfinished, folder)
         return folder
 
 

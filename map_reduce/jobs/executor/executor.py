@@ -67,6 +67,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.system.files import discard_file
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
@@ -394,7 +395,7 @@ class Executor:
             return None
         if work.calls is not None:
             if self._journals is None:
-                return lambda name, path: path.unlink()
+                return lambda name, path: discard_file(path)
             return partial(
                 self._journals().put, order.attempt, work.calls, partial(self._is_wanted, order)
             )
@@ -483,7 +484,7 @@ class Executor:
 def _delete_files(*outputs: OutputData) -> None:
     for output in outputs:
         if isinstance(output, Path):
-            output.unlink(missing_ok=True)
+            discard_file(output)
 
 
 def _reads_earlier_work(work: MapWork) -> bool:

@@ -49,8 +49,8 @@ from map_reduce.messages.local_files import (
     LocalInput,
     LocalSource,
 )
+from map_reduce.system.files import discard_file, remove_tree, replace_equal_file, replace_file
 from map_reduce.transport.peers import Peers
-from map_reduce.util.scratch import remove
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
@@ -139,10 +139,10 @@ class NodeInputFetcher:
             self._attempts_with_folder.discard(attempt)
             folder = self.folder(attempt)
             try:
-                os.unlink(folder / SOURCES)
+                discard_file(folder / SOURCES)
                 os.rmdir(folder)
             except OSError:  # there are other files in it
-                remove(folder)
+                remove_tree(folder)
 
     def stop(self, attempt: AttemptId) -> None:
         self._shuffle.stop(lambda other: other == attempt)
@@ -162,7 +162,7 @@ class NodeInputFetcher:
         self._functions_locks.pop(job_id, None)
         if job_id in self._jobs_with_folder:
             self._jobs_with_folder.discard(job_id)
-            remove(self._job_folder(job_id))
+            remove_tree(self._job_folder(job_id))
 
     def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
         """Delete the side inputs that were fetched from these stages."""
@@ -172,7 +172,7 @@ class NodeInputFetcher:
         except FileNotFoundError:  # nothing was fetched, or the job has just ended
             return
         for path in paths:
-            path.unlink(missing_ok=True)
+            discard_file(path)
 
     def _make_folder(self, order: StartAttempt) -> Path:
         self._attempts_with_folder.add(order.attempt)
@@ -234,7 +234,7 @@ class NodeInputFetcher:
                     fetched = self._blocks.fetch(piece, path.with_name("piece"))
                     with open(fetched, "rb") as block_file:
                         file.writelines(iter(partial(block_file.read, 1 << 20), b""))
-                    fetched.unlink()
+                    discard_file(fetched)
         return path
 
     def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
@@ -274,7 +274,8 @@ class NodeInputFetcher:
         if path.exists():
             return path
         unfinished = self._join(self._list_pieces(side), self._make_folder(order) / "side")
-        return unfinished.replace(path)  # simultaneous fetches write equal files
+        replace_equal_file(unfinished, path)  # simultaneous fetches write equal files
+        return path
 
     def _list_pieces(self, side: SideInput) -> Sequence[bytes | BlockRef]:
         end = StageEnd.decode(self._blocks.get(side.end))
@@ -315,7 +316,7 @@ class NodeInputFetcher:
         with self._functions_locks.setdefault(order.attempt.job_id, threading.Lock()):
             if not path.exists():
                 unfinished = self._make_folder(order) / "functions"
-                self._blocks.fetch(order.functions.ref, unfinished).replace(path)
+                replace_file(self._blocks.fetch(order.functions.ref, unfinished), path)
         return path
 
     def _functions_path(self, job_id: str) -> Path:

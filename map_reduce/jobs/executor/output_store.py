@@ -29,6 +29,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, new_digest
 from map_reduce.ring.placement import CHOICES
+from map_reduce.system.files import discard_file
 from map_reduce.workers.interface import OutputData
 
 INLINE_RESULT_BYTES_MAX = 8 << 10
@@ -96,7 +97,7 @@ class OutputStore:
                 self._store.adopt_file(BlockRef(name, output.stat().st_size, b""), output)
             return msgspec.structs.replace(outcome, name=name)
         if isinstance(output, Path):
-            output.unlink(missing_ok=True)
+            discard_file(output)
         return outcome
 
     def put_bad_records(self, attempt: AttemptId, outcome: Outcome, path: Path) -> Steps[Outcome]:

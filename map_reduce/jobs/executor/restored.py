@@ -29,6 +29,7 @@ from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.messages import AttemptId, AttemptsBegun, JobOver, RestoredWork, names
 from map_reduce.messages.base import json_decoder
+from map_reduce.system.files import discard_file
 from map_reduce.util.fs import make_storage_error
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ class DiskAttemptLog:
                 if found := [id_ for id_ in lines if id_ and id_.job_id == path.name]:
                     attempts += found
                 else:
-                    path.unlink()
+                    discard_file(path)
         except OSError as error:
             raise make_storage_error("attempts", self._folder, error) from error
         return attempts
@@ -85,7 +86,7 @@ class DiskAttemptLog:
     def delete(self, job_id: str) -> None:
         try:
             if names.is_job_id(job_id):
-                (self._folder / job_id).unlink(missing_ok=True)
+                discard_file(self._folder / job_id)
         except OSError as error:  # the next start tries again
             log.info("the attempts of job %s could not be deleted: %s", job_id, error)
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from map_reduce.errors import ClusterError
 from map_reduce.messages import RANGES_MAX, FilePlace, FilePlaces, GetFiles, ReduceWork
 from map_reduce.messages.local_files import LocalSource
+from map_reduce.system.files import discard_file, user_id
 from map_reduce.transport.peers import Peers
 
 FILE_BYTES_MIN = 64 << 10
@@ -71,10 +72,10 @@ def _is_linked(file: FilePlace, name: Path) -> bool:
         return False
     if (
         stat.S_ISREG(link_stat.st_mode)
-        and link_stat.st_uid == os.getuid()
+        and link_stat.st_uid == user_id()
         and (link_stat.st_dev, link_stat.st_ino, link_stat.st_size)
         == (file.device, file.inode, file.size_bytes)
     ):
         return True
-    name.unlink()
+    discard_file(name)
     return False

@@ -41,6 +41,7 @@ from map_reduce.jobs.executor.shuffle_plan import FetchPlan, FetchRequest
 from map_reduce.messages import AttemptId, NoBlock, Ranges, ReduceWork, Source, StartAttempt
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalSource
+from map_reduce.system.files import open_descriptor, write_at
 from map_reduce.transport.peers import Peers
 
 SOURCES = "sources"
@@ -255,10 +256,10 @@ class _ShuffleFetch:
         if self._over.is_set():
             return
         view, at = memoryview(data), run.at
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = open_descriptor(self._path, os.O_WRONLY)
         try:
             while view:
-                written = os.pwrite(descriptor, view, at)
+                written = write_at(descriptor, view, at)
                 view, at = view[written:], at + written
         finally:
             os.close(descriptor)

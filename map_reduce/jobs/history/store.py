@@ -16,7 +16,6 @@ Files are not synchronised to the disk: what one node loses in a power cut, the 
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import random
@@ -51,6 +50,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.system.files import DELETABLE, lock_file, open_descriptor, read_at, replace_file
 from map_reduce.transport.threads import try_start_thread
 
 log = logging.getLogger(__name__)
@@ -296,10 +296,10 @@ class History:
                 # In this order, a file that is renamed meanwhile is seen twice instead of never.
                 for path in (self._new, self._before):
                     try:
-                        file = opened.enter_context(open(path, "rb", buffering=0))
+                        file = opened.enter_context(open(path, "rb", buffering=0, opener=DELETABLE))
                     except (FileNotFoundError, NotADirectoryError):
                         continue
-                    head = os.pread(file.fileno(), HEAD_BYTES, 0)
+                    head = read_at(file.fileno(), HEAD_BYTES, 0)
                     if len(head) == HEAD_BYTES:
                         files.setdefault(head, file.fileno())
                 self._unread.clear()
@@ -322,7 +322,7 @@ class History:
     def _index_new_lines(self, head: bytes, descriptor: int) -> None:
         """Index the lines that were added since the file was last read."""
         offset = self._read.get(head, 0)
-        while data := os.pread(descriptor, CHUNK_BYTES, offset):
+        while data := read_at(descriptor, CHUNK_BYTES, offset):
             whole = data.rfind(b"\n") + 1
             if not whole:
                 if len(data) < CHUNK_BYTES:
@@ -349,7 +349,7 @@ class History:
         if place is None or place.head not in files:
             return None
         try:
-            line = os.pread(files[place.head], place.length_bytes, place.offset)
+            line = read_at(files[place.head], place.length_bytes, place.offset)
         except OSError as error:
             self._log_failure(error)
             return None
@@ -382,7 +382,7 @@ class History:
         data = b"".join(b"\n%b\n" % line for line in lines)
         try:
             self._new.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            descriptor = os.open(self._new, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+            descriptor = open_descriptor(self._new, os.O_RDWR | os.O_APPEND | os.O_CREAT)
             try:
                 os.write(descriptor, data)
                 if self._is_full(descriptor, len(data)):
@@ -394,10 +394,10 @@ class History:
 
     def _is_full(self, descriptor: int, added_bytes: int) -> bool:
         size_bytes = os.fstat(descriptor).st_size
-        head = os.pread(descriptor, HEAD_BYTES, 0)
+        head = read_at(descriptor, HEAD_BYTES, 0)
         counted = self._counted.get(head)
         if counted is None:
-            first = os.pread(descriptor, PAST_BYTES_MAX + 2, 0).split(b"\n", 2)
+            first = read_at(descriptor, PAST_BYTES_MAX + 2, 0).split(b"\n", 2)
             key = _key(first[1]) if len(first) > 1 else None
             counted = _FileStats(self._wall_s() if key is None else key.ended_at_s)
             self._counted = {head: counted}
@@ -408,7 +408,7 @@ class History:
         step_bytes = full_bytes_min // COUNTS or 1
         if end < full_bytes_min or end // step_bytes == (end - added_bytes) // step_bytes:
             return False
-        while data := os.pread(descriptor, CHUNK_BYTES, counted.upto):
+        while data := read_at(descriptor, CHUNK_BYTES, counted.upto):
             counted.upto += len(data)
             counted.line_ends += data.count(b"\n")
         return counted.line_ends >= 2 * self.jobs_max
@@ -416,11 +416,11 @@ class History:
     def _rotate(self, descriptor: int) -> None:
         """Rename the file, unless another process is renaming it or has done so."""
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(descriptor)
         except BlockingIOError:
             return
         if os.path.samestat(os.stat(self._new), os.fstat(descriptor)):
-            self._new.replace(self._before)
+            replace_file(self._new, self._before)
 
     def _log_failure(self, error: OSError) -> None:
         if not self._failed:

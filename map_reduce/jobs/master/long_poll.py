@@ -17,13 +17,13 @@ descriptor, and a heartbeat each second. Therefore:
 
 from __future__ import annotations
 
-import resource
 import threading
 from collections.abc import Callable
 from functools import partial
 
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, GetLoopNews, Request
+from map_reduce.system.files import open_files_max
 
 HOLDS_MAX = 1000
 
@@ -33,8 +33,8 @@ DESCRIPTORS_PER_POLL = 4
 
 def holds_max() -> int:
     """How many requests this process can hold at a time."""
-    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if descriptors == resource.RLIM_INFINITY:
+    descriptors = open_files_max()
+    if descriptors is None:
         return HOLDS_MAX
     return min(HOLDS_MAX, descriptors // DESCRIPTORS_PER_POLL)
 

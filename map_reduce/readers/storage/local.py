@@ -10,6 +10,8 @@ import zlib
 
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText
+from map_reduce.system.files import DELETABLE, read_at
+from map_reduce.system.paths import long_form, with_slashes
 from map_reduce.util.redaction import redact_argument
 
 TAIL_BYTES = 256
@@ -21,14 +23,17 @@ _ONE_SLASH = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/(?!/)")
 
 
 class OpenFile(io.FileIO):
-    """A file that can be read in order or at any place."""
+    """A file that can be read in order or at any place. It can be deleted meanwhile."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path, opener=DELETABLE)
 
     def read_at(self, offset: int, size: int) -> bytes:
         """Read ``size`` bytes at a place, fewer at the end. The position does not change.
 
         Several threads can call this at the same time. Raises OSError.
         """
-        return os.pread(self.fileno(), size, offset)
+        return read_at(self.fileno(), size, offset)
 
     def check_unchanged(self, split: FileText) -> None:
         """Check that the file still begins with the contents that it had when the split was cut.
@@ -58,6 +63,7 @@ def is_address(path: str) -> bool:
 def explain_broken_address(path: str) -> str:
     """Explain a path that was an address before ``Path`` removed one of its slashes; "" if it is
     none."""
+    path = with_slashes(path)
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
         return ""
     path = redact_argument(path)
@@ -73,7 +79,7 @@ def open_file(path: str) -> OpenFile:
         InputUnreadableError: it is no regular file, or cannot be opened.
     """
     try:
-        if not stat.S_ISREG(os.stat(path).st_mode):
+        if not stat.S_ISREG(os.stat(long_form(path)).st_mode):
             raise InputUnreadableError(f"{path} is not a regular file")
         return OpenFile(path)
     except FileNotFoundError as error:

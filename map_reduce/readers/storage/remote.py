@@ -7,7 +7,6 @@ download whole files from it. Splits are read in ranges instead (``range_reader.
 from __future__ import annotations
 
 import re
-import tempfile
 from collections.abc import Iterator
 
 from map_reduce.errors import InputUnreadableError
@@ -23,6 +22,7 @@ from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util import advice
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, redact_address, split_address
+from map_reduce.util.scratch import temporary_path
 
 _PACKAGES = {
     **{scheme: {"gcsfs": "gcsfs"} for scheme in ("gs", "gcs")},
@@ -86,16 +86,16 @@ def download_file(split: FileText) -> OpenFile:
         InputUnreadableError: it cannot be downloaded or decoded.
     """
     store = open_store(split.storage.address or split.path, split.storage)
-    with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
-        encodings = store.download(file.name)
+    with temporary_path() as path:
+        encodings = store.download(path)
         if not needs_decoding(
             encodings, store.address, is_text=get_record_kind(split.format).is_text
         ):
-            return OpenFile(file.name)
-        with tempfile.NamedTemporaryFile(prefix="map-reduce-") as plain:
-            plain.writelines(decode_content(file, encodings, split.path))
-            plain.flush()
-            return OpenFile(plain.name)
+            return OpenFile(path)
+        with temporary_path() as decoded:
+            with open(path, "rb") as file, open(decoded, "wb") as plain:
+                plain.writelines(decode_content(file, encodings, split.path))
+            return OpenFile(decoded)
 
 
 def read_remote_file(address: str) -> Iterator[bytes]:

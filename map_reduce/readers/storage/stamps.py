@@ -10,6 +10,7 @@ from map_reduce.errors import InputError
 from map_reduce.messages.cache import ContentStamp
 from map_reduce.messages.identifiers import DIGEST_BYTES
 from map_reduce.readers.storage.local import OpenFile, changed_error, open_file
+from map_reduce.system.files import changed_at_ns, file_identity
 
 READ_BYTES = 1 << 18
 """Size of each read: it fits a processor's cache, and has whole characters of UTF-16 and UTF-32."""
@@ -50,8 +51,8 @@ def is_unchanged(stamp: ContentStamp) -> bool:
     try:
         with open_file(stamp.path) as file:
             status = os.fstat(file.fileno())
-            is_untouched = (status.st_ctime_ns, status.st_ino) == (stamp.changed_ns, stamp.inode)
-            if stamp.changed_ns and is_untouched:
+            found = changed_at_ns(status), file_identity(status)[1]
+            if stamp.changed_ns and found == (stamp.changed_ns, stamp.inode):
                 return True
             return hash_range(file, stamp.start, stamp.end) == stamp.digest
     except (InputError, OSError, ValueError):  # a null character in the path

@@ -13,6 +13,8 @@ import netrc
 import os
 import urllib.request
 
+from map_reduce.system.files import changed_at_ns
+
 log = logging.getLogger(__name__)
 
 
@@ -42,7 +44,8 @@ def find_login(host: str) -> tuple[str, str] | None:
     """
     path = os.path.expanduser(os.environ.get("NETRC") or "~/.netrc")
     try:
-        return _read_logins(path, os.stat(path).st_ctime_ns).get(host.lower())
+        status = os.stat(path)
+        return _read_logins(path, changed_at_ns(status) or status.st_mtime_ns).get(host.lower())
     except OSError:  # most users have no such file
         return None
 

@@ -11,6 +11,8 @@ from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
 
+from map_reduce.system.paths import is_reserved_name
+
 _PARTITION_FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
 
 
@@ -44,6 +46,8 @@ def name_partition_folder(column: str, value: Any) -> str:
         text = text.lower()
     elif text.lower() == "null":  # DuckDB would read None
         text = f"%{ord(text[0]):X}{text[1:]}"
+    elif is_reserved_name(f"{column}={text}") and text.endswith("."):
+        text = f"{text[:-1]}%2E"
     if len(f"{column}={text}".encode()) > NAME_BYTES_MAX:
         raise ValueError(f"its {column!r} is too long for the name of a folder")
     return f"{column}={text}/"

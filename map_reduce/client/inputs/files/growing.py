@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import errno
-import fcntl
 import logging
 import os
-import signal
+import time
 from functools import lru_cache
 
 from msgspec.structs import replace
@@ -24,12 +21,26 @@ from map_reduce.readers.storage.local import (
 from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 from map_reduce.readers.text.line_endings import line_ends
+from map_reduce.system.files import (
+    CAN_SEE_WRITERS,
+    await_write,
+    changed_at_ns,
+    file_identity,
+    has_other_writer,
+)
 
 log = logging.getLogger(__name__)
 
 REMEMBERED_BYTES_MIN = 16 << 20
 """The encoding of a file is guessed only once if it is too large to be rewritten unnoticed, within
 one tick of the file system's clock."""
+
+QUIET_S = 0.25
+"""If writers cannot be seen, a last line without an end counts once it is this old. Many new files
+cost only one such wait, because they age together."""
+
+RECENT_S = 60.0
+"""Until a last line is this old, the log says that it can be incomplete."""
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
@@ -39,15 +50,19 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
         size = status.st_size
         last = read_tail(file, size)
         if size and not last.endswith(b"\n"):
-            with contextlib.suppress(OSError):  # local file systems have it wait for a write
-                os.lseek(file.fileno(), size - 1, os.SEEK_HOLE)
+            await_write(file.fileno(), size)
+            if not CAN_SEE_WRITERS and get_record_kind(format).is_text:
+                _await_quiet(path, status)
             status = os.fstat(file.fileno())
             size = _last_complete_line(path, file, format, size, status.st_size)
             last = read_tail(file, size)
-        stamp = FileStamp(path, status.st_dev, status.st_ino, size, status.st_mtime_ns)
+        stamp = FileStamp(path, *file_identity(status), size, status.st_mtime_ns)
         if format.rows.guesses_encoding and size > DETECTION_BYTES:
-            guess = _recall_encoding if size >= REMEMBERED_BYTES_MIN else _guess_encoding
-            format = replace(format, encoding=guess(stamp, status.st_ctime_ns) or format.encoding)
+            changed_ns = changed_at_ns(status)
+            guess = (
+                _recall_encoding if changed_ns and size >= REMEMBERED_BYTES_MIN else _guess_encoding
+            )
+            format = replace(format, encoding=guess(stamp, changed_ns) or format.encoding)
     except OSError as error:
         raise unreadable_error(path, error) from error
     ending = tail_checksum(last, status)
@@ -79,7 +94,7 @@ def _last_complete_line(
     kilobytes at a time, and so end in the middle of a line.
     """
     kind = get_record_kind(format)
-    is_written = new_size == size and _has_other_writer(file)
+    is_written = new_size == size and has_other_writer(file.fileno())
     if not (kind.unit and kind.is_text) or kind.is_scanned or not (new_size > size or is_written):
         return size
     first = file.read_at(0, DETECTION_BYTES)
@@ -99,27 +114,10 @@ def _last_complete_line(
     return start + ends.first(more) if ends.first(more) else new_size
 
 
-def _has_other_writer(file: OpenFile) -> bool:
-    """Whether another process has opened the file for writing. False if that cannot be known."""
-    descriptor = file.fileno()
-    try:
-        # The system grants this lease only if nobody can write. If somebody opens the file just
-        # now, it sends the signal, which is ignored by default.
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except AttributeError:  # only Linux has leases
-        return False
-    except OSError as error:
-        return error.errno == errno.EAGAIN and not _has_own_writer(os.fstat(descriptor))
-    return False
-
-
-def _has_own_writer(status: os.stat_result) -> bool:
-    """Whether this process itself has opened the file for writing, and perhaps forgotten it."""
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # it was closed since
-            can_write = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
-            if can_write and os.path.samestat(os.fstat(descriptor), status):
-                return True
-    return False
+def _await_quiet(path: str, status: os.stat_result) -> None:
+    """Give a writer the time to show itself, on a system that cannot tell whether there is one."""
+    age_s = time.time() - status.st_mtime
+    if abs(age_s) < QUIET_S:
+        time.sleep(QUIET_S - max(0.0, age_s))
+    if abs(age_s) < RECENT_S:
+        log.info("%s is new, and has no last line end: a program can still be writing it", path)

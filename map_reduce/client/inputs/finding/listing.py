@@ -25,6 +25,13 @@ from map_reduce.messages import FileText, Storage, TextFormat, UnreadFile
 from map_reduce.readers import kinds as readers_kinds
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage import pipes as storage_pipes
+from map_reduce.system.paths import (
+    absolute_path,
+    join_path,
+    long_form,
+    path_in_address,
+    with_slashes,
+)
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 from map_reduce.util.user_warnings import warn
 
@@ -45,7 +52,7 @@ def stat_file(path: str) -> os.stat_result:
         InputUnreadableError: the path is neither a regular file nor a pipe.
     """
     try:
-        status = os.stat(path)
+        status = os.stat(long_form(path))
     except (FileNotFoundError, NotADirectoryError):
         if os.path.islink(path):
             raise InputMissingError(
@@ -56,8 +63,8 @@ def stat_file(path: str) -> os.stat_result:
         raise local.unreadable_error(path, error) from error
     if stat.S_ISDIR(status.st_mode):
         raise InputUnreadableError(
-            f"{path!r} is a directory; for the files in it pass {os.path.join(path, '*')!r}, "
-            f"for those in its subdirectories too {os.path.join(path, '**', '*')!r}"
+            f"{path!r} is a directory; for the files in it pass {join_path(path, '*')!r}, "
+            f"for those in its subdirectories too {join_path(path, '**', '*')!r}"
         )
     if not stat.S_ISREG(status.st_mode) and not _is_pipe(path, status):
         raise InputUnreadableError(
@@ -86,7 +93,8 @@ def list_files(
     unread: list[UnreadFile] = []
     errors: list[InputError] = []
     user_paths = [
-        local_path(path) if local.is_address(path) else path for path in map(os.fsdecode, paths)
+        local_path(path) if local.is_address(path) else with_slashes(path)
+        for path in map(os.fsdecode, paths)
     ]
     addresses = [*filter(local.is_address, user_paths)]
     remote_files = _RemoteFiles(addresses, format, storage_options, names)
@@ -182,7 +190,7 @@ def _identity(file: str | StoredFile) -> str:
 def _match_local(path: str, format: TextFormat) -> _PathMatches:
     """Return the files of a path or pattern, of a folder with saved results, or of a folder with a
     table, as Spark and Dask save it."""
-    folder = os.path.expanduser(path)
+    folder = with_slashes(os.path.expanduser(path))
     is_table = readers_kinds.get_record_kind(format).is_table
     if is_table:
         from map_reduce.client.inputs.finding import local_tables  # late: few jobs need it
@@ -199,7 +207,7 @@ def _match_local(path: str, format: TextFormat) -> _PathMatches:
 
 
 def _display_name(path: str) -> str:
-    return os.fsencode(os.path.abspath(path)).decode("utf-8", "backslashreplace")
+    return os.fsencode(absolute_path(path)).decode("utf-8", "backslashreplace")
 
 
 def encode_storage_options(storage_options: Mapping[str, Any] | None) -> str:
@@ -224,8 +232,7 @@ def local_path(address: str) -> str:
     scheme, _, path = address.partition("://")
     if scheme.lower() != "file":
         return address
-    path = path.removeprefix("localhost")
-    if not path.startswith("/"):
+    if not (path := path_in_address(path.removeprefix("localhost"))):
         raise InputMissingError(
             f"{redact_argument(address)!r} is not a file on this machine; write the full "
             "path after file://, as in file:///data/a.txt"
@@ -301,7 +308,9 @@ def _inspect_local(path: str) -> tuple[str, bool, int]:
         InputMissingError, InputUnreadableError: see :func:`stat_file`.
         InputUnreadableError: its name is not valid UTF-8, so it cannot be sent to nodes.
     """
-    absolute = os.path.abspath(path)
+    if path == storage_pipes.STANDARD_INPUT and not os.path.lexists(path):  # as on Windows
+        return path, True, 0
+    absolute = absolute_path(path)
     status = stat_file(absolute)
     try:
         absolute.encode()

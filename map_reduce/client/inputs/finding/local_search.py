@@ -21,6 +21,16 @@ from map_reduce.errors import (
 )
 from map_reduce.readers.detection.names import is_hidden_name
 from map_reduce.readers.storage import local
+from map_reduce.readers.storage.pipes import STANDARD_INPUT
+from map_reduce.system.paths import (
+    FOLD_NAME,
+    join_path,
+    long_folder,
+    long_form,
+    real_path,
+    split_root,
+    with_slashes,
+)
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
 
@@ -35,7 +45,8 @@ def expand_pattern(path: str) -> list[str]:
     Raises:
         InputMissingError: there is no such file.
     """
-    if _exists(path):
+    path = with_slashes(path)
+    if path == STANDARD_INPUT or _exists(path):
         return [path]
     if path.startswith("~") and (expanded := os.path.expanduser(path)) != path:
         return expand_pattern(expanded)
@@ -47,7 +58,7 @@ def expand_pattern(path: str) -> list[str]:
         raise InputMissingError(f"no file {quoted}{where}")
     links: list[str] = []
     matched = sorted(glob_files(path, links))
-    for folder in map(str, Path(path).parents if not matched else ()):
+    for folder in map(Path.as_posix, Path(path).parents if not matched else ()):
         if glob.has_magic(folder) and _exists(folder):  # for example "copy [1]"
             matched = sorted(glob_files(glob.escape(folder) + path[len(folder) :], links))
             break
@@ -65,7 +76,7 @@ def expand_pattern(path: str) -> list[str]:
 def list_saved_parts(folder: str) -> list[str]:
     """Return the files of a folder if all are parts of a complete ``save``, in their order."""
     try:
-        names = list_partitioned(folder) if os.path.isdir(folder) else []
+        names = list_partitioned(long_folder(folder)) if os.path.isdir(long_form(folder)) else []
     except OSError:
         return []
     if ".saving" in names:
@@ -74,7 +85,7 @@ def list_saved_parts(folder: str) -> list[str]:
     if not all(re.fullmatch(r"(.*/)?part-\d{5,}(\.\w+)+", name) for name in names):
         return []
     names.sort(key=lambda name: (name.rpartition("/")[0], len(name), name))
-    return [os.path.join(folder, name) for name in names]
+    return [join_path(folder, name) for name in names]
 
 
 def refuse_half_saved(folder: str) -> None:
@@ -116,7 +127,7 @@ def list_folder(folder: str) -> list[str] | None:
 
 def _exists(path: str) -> bool:
     try:
-        return os.path.lexists(path)
+        return os.path.lexists(long_form(path))
     except ValueError:  # a null character
         return False
 
@@ -124,18 +135,19 @@ def _exists(path: str) -> bool:
 def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
     """Yield the files and folders that match. Adds links to folders that ``**`` met to
     ``links``."""
-    parts = pattern.split(os.sep)
-    if not parts[-1] and os.path.basename(pattern.rstrip(os.sep)) != "**":
+    root, pattern = split_root(with_slashes(pattern))
+    parts = pattern.split("/")
+    if not parts[-1] and os.path.basename(pattern.rstrip("/")) != "**":
         parts[-1] = os.curdir  # only folders match
-    folders = [(os.sep if os.path.isabs(pattern) else "", patterns.PathPattern(parts))]
+    folders = [(root, patterns.PathPattern(parts, FOLD_NAME))]
     while folders:
         folder, wanted = folders.pop()
         entries = _entries(folder, wanted.first_parts())
         for name in wanted.filter_names(entries):
-            yield os.path.join(folder, name)
+            yield join_path(folder, name)
         for name, is_folder in entries.items():
             if is_folder and wanted.enters((name,)):
-                path = os.path.join(folder, name)
+                path = join_path(folder, name)
                 is_link = os.path.islink(path)
                 if is_link and wanted.is_recursive(()) and not is_hidden_name(name):
                     links.append(path)
@@ -147,11 +159,13 @@ def _entries(folder: str, parts: list[str]) -> dict[str, bool]:
 
     Only a wildcard needs the permission to list the folder.
     """
-    paths = {part: os.path.join(folder, part) for part in parts if not glob.has_magic(part)}
-    entries = {name: os.path.isdir(path) for name, path in paths.items() if _exists(path)}
+    paths = {part: join_path(folder, part) for part in parts if not glob.has_magic(part)}
+    entries = {
+        name: os.path.isdir(long_form(path)) for name, path in paths.items() if _exists(path)
+    }
     if any(map(glob.has_magic, parts)):
         try:
-            with os.scandir(folder or os.curdir) as listing:
+            with os.scandir(long_form(folder or os.curdir)) as listing:
                 for entry in listing:
                     is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
                     entries[entry.name] = is_folder
@@ -165,14 +179,15 @@ def unique_files(paths: list[str]) -> list[str]:
     by_identity: dict[tuple[int, int, str], str] = {}
     for path in paths:
         try:
-            status = os.stat(path)
+            status = os.stat(long_form(path))
         except OSError:  # the job reports it when it reads the file
             by_identity[0, 0, os.path.abspath(path)] = path
             continue
         if stat.S_ISDIR(status.st_mode):
             continue
         # Hard links count as different files, because nothing tells which name is the original.
-        real = os.path.realpath(path) if status.st_nlink > 1 else ""
+        # Some network drives give all files the inode 0.
+        real = os.path.realpath(path) if status.st_nlink > 1 or not status.st_ino else ""
         identity = status.st_dev, status.st_ino, real
         if identity not in by_identity or os.path.realpath(path) == os.path.abspath(path):
             by_identity[identity] = path
@@ -189,9 +204,9 @@ def _warn_of_folder(error: OSError) -> None:
 def warn_of_links(pattern: str, links: list[str]) -> None:
     """Warn if the pattern meets links to folders elsewhere, because their files are not read."""
     for link in links:
-        real, start = os.path.realpath(link), os.path.realpath(pattern.partition("**")[0] or ".")
-        if not f"{real}{os.sep}".startswith(os.path.join(start, "")) and os.path.isdir(real):
-            inside = os.path.join(link, "**", pattern.rpartition(os.sep)[2])
+        real, start = real_path(link), real_path(pattern.partition("**")[0] or ".")
+        if not f"{real}/".startswith(join_path(start, "")) and os.path.isdir(real):
+            inside = join_path(link, "**", pattern.rpartition("/")[2])
             warn(
                 f"** does not follow links to folders, and {link!r} is such a link; to read its "
                 f"files too, name it: Files({pattern!r}, {inside!r})"

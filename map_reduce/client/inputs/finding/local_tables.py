@@ -16,6 +16,7 @@ from map_reduce.client.inputs.finding.local_search import (
 )
 from map_reduce.errors import InputError, InputMissingError
 from map_reduce.readers.storage import local
+from map_reduce.system.paths import join_path, real_path
 from map_reduce.util.user_warnings import warn
 
 
@@ -23,8 +24,8 @@ def list_table_folder(folder: str) -> list[str]:
     """Return the files of the table in a local folder."""
     refuse_half_saved(folder)
     links: list[str] = []
-    files = unique_files(sorted(glob_files(os.path.join(glob.escape(folder), "**"), links)))
-    warn_of_links(os.path.join(folder, "**"), links)
+    files = unique_files(sorted(glob_files(join_path(glob.escape(folder), "**"), links)))
+    warn_of_links(join_path(folder, "**"), links)
     notes: list[str] = []
     files = table_folders.table_files(folder, files, lambda paths: map(_read_magic, paths), notes)
     _refuse_versioned_tables(files)
@@ -52,10 +53,10 @@ def _read_magic(path: str) -> bytes | None:
 
 def _refuse_versioned_tables(files: list[str]) -> None:
     """Check the folders above the files, also where links lead."""
-    real = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, files))}
-    paths = [os.path.join(real[folder], name) for folder, name in map(os.path.split, files)]
+    real = {folder: real_path(folder) for folder in set(map(os.path.dirname, files))}
+    paths = [join_path(real[folder], name) for folder, name in map(os.path.split, files)]
     table_folders.refuse_versioned_tables(
-        [*paths, *map(os.path.realpath, filter(os.path.islink, files))],
+        [*paths, *map(real_path, filter(os.path.islink, files))],
         lambda folders: map(list_folder, folders),
         lambda logs: (Path(log).read_bytes() for log in logs),
     )

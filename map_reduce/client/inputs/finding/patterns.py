@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import fnmatch
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from map_reduce.readers.detection.names import is_hidden_name
 
@@ -20,9 +20,14 @@ _WILDCARD = re.compile(r"[*?\[]")
 
 
 class PathPattern:
-    """A pattern for the paths below a folder. A path is a sequence of names."""
+    """A pattern for the paths below a folder. A path is a sequence of names.
 
-    def __init__(self, parts: Sequence[str]) -> None:
+    Args:
+        fold: returns the form in which names are compared.
+    """
+
+    def __init__(self, parts: Sequence[str], fold: Callable[[str], str] = str) -> None:
+        self._fold = fold
         parts = [part for part in parts if part]
         self._parts = [*parts, "*"] if parts[-1] == "**" else parts
         self._start = self._skip_globstars({0})
@@ -56,7 +61,9 @@ class PathPattern:
         if len(self._parts) - 1 not in self._start:
             return []
         part = self.file_name
-        return [name for name in fnmatch.filter(names, part) if _is_visible(name, part)]
+        fold = self._fold
+        matches = re.compile(fnmatch.translate(fold(part))).match
+        return [name for name in names if matches(fold(name)) and _is_visible(name, part)]
 
     def enters(self, folder: Sequence[str]) -> bool:
         """Whether files below this folder can match."""
@@ -80,7 +87,7 @@ class PathPattern:
                 at if part == "**" else at + 1
                 for at, part in enumerate(self._parts)
                 if at in positions
-                and fnmatch.fnmatchcase(name, part)
+                and fnmatch.fnmatchcase(self._fold(name), self._fold(part))
                 and _is_visible(name, part)
                 and not (is_link and part == "**")
             }

@@ -7,7 +7,6 @@ that are also prefixes, and many forms of links in web pages.
 
 from __future__ import annotations
 
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +22,7 @@ from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.util.redaction import redact_address
+from map_reduce.util.scratch import temporary_path
 
 LOOKUP_THREADS = 16
 """How many files or folders are looked up at the same time."""
@@ -130,9 +130,10 @@ class FileSearch:
 
     def _read(self, address: str) -> bytes:
         """Return the contents of a file."""
-        with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
-            encodings = open_store(address, self._store.storage).download(file.name)
-            return b"".join(decode_content(file, encodings, redact_address(address)))
+        with temporary_path() as path:
+            encodings = open_store(address, self._store.storage).download(path)
+            with open(path, "rb") as file:
+                return b"".join(decode_content(file, encodings, redact_address(address)))
 
     def _list(self, folder: ListedEntry) -> list[ListedEntry]:
         """Return the entries of a folder; they can be at any depth below it."""

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 from map_reduce.client.inputs.finding import table_logs
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.readers.detection.contents import TABLE_MAGIC
+from map_reduce.system.paths import real_path
 from map_reduce.util.redaction import redact_argument
 
 MAGIC_BYTES = max(map(len, TABLE_MAGIC))
@@ -129,7 +130,7 @@ def refuse_mixed_versions(paths: Iterable[str]) -> None:
     Raises:
         InputUnreadableError: they are.
     """
-    files = set(map(os.path.realpath, paths))
+    files = set(map(real_path, paths))
     if len(files) < 2:
         return
     folders = {os.path.dirname(file) for file in files}

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from map_reduce.messages.identifiers import DIGEST_BYTES, digest_of
+from map_reduce.system.files import delete_file, open_descriptor
 from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ def _use_database(action: Callable[[Connection], None]) -> None:
         for folder in (path.parent.parent, path.parent):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):  # SQLite would let everybody read it
-            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+            os.close(open_descriptor(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
         with contextlib.closing(sqlite3.connect(path, timeout=LOCK_WAIT_S)) as database, database:
             database.execute("PRAGMA synchronous = OFF")
             database.execute("CREATE TABLE IF NOT EXISTS memo (key BLOB UNIQUE, value BLOB)")
@@ -93,4 +94,4 @@ def _use_database(action: Callable[[Connection], None]) -> None:
         log.info("cannot use %s, so files are read again: %s", path, error)
         if not isinstance(error, OSError) and "locked" not in str(error):  # it is damaged
             with contextlib.suppress(OSError):  # the next run tries again
-                path.unlink()
+                delete_file(path)

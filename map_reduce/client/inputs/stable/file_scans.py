@@ -14,6 +14,7 @@ depends on the whole file, whose index is at its end.
 Scans are remembered (``file_memo.py``). A local file is not read again while its device, inode,
 size, mtime and ctime stay the same. No program can set the ctime, but two changes within one tick
 of the clock get the same one; so it proves nothing about a file that had only just changed.
+Windows has no ctime, so there each run reads the files.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ from map_reduce.readers.storage.unpacking import has_members
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.server.configs import processors
+from map_reduce.system.files import changed_at_ns, file_identity
 from map_reduce.util.user_warnings import no_warnings
 
 FIRST_PART_BYTES = 8 << 20
@@ -141,13 +143,13 @@ def _restore(data: bytes, path: str, files: FileInput) -> FileScan | None:
     except (msgspec.DecodeError, InputError, OSError):
         return None  # a new scan reports what is wrong with the file
     stamp = _stamp_of(path, status)
-    if (replace(stamp, path=""), status.st_ctime_ns) != (scan.stamp, scan.changed_ns):
+    if (replace(stamp, path=""), changed_at_ns(status)) != (scan.stamp, scan.changed_ns):
         return None
     return replace(scan, parts=tuple(replace(part, path=path) for part in scan.parts), stamp=stamp)
 
 
 def _stamp_of(path: str, status: os.stat_result) -> FileStamp:
-    return FileStamp(path, status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
+    return FileStamp(path, *file_identity(status), status.st_size, status.st_mtime_ns)
 
 
 def _is_settled(changed_ns: int, now_ns: int) -> bool:
@@ -239,11 +241,11 @@ class _Scanner:
             title_lines = _count_doubtful_title_lines(whole) if len(parts) == 1 else 0
             after = os.fstat(file.fileno())
         is_trusted = (
-            _is_settled(before.st_ctime_ns, now_ns)
-            and before.st_ctime_ns == after.st_ctime_ns
+            _is_settled(changed_at_ns(before), now_ns)
+            and changed_at_ns(before) == changed_at_ns(after)
             and stamp == _stamp_of(path, after)  # no unfinished line was left out
         )
-        changed_ns = before.st_ctime_ns if is_trusted else 0
+        changed_ns = changed_at_ns(before) if is_trusted else 0
         found = stamp, changed_ns, is_archive, title_lines
         return FileScan(whole.end, tuple(parts), tuple(digests), *found)
 

@@ -20,6 +20,7 @@ from map_reduce.client.inputs.stable.file_parts import describe_block
 from map_reduce.messages import BlockItems, BlockText, InlineItems, PartItems, Split
 from map_reduce.messages.splits import get_split_block
 from map_reduce.readers.storage.stamps import hash_bytes
+from map_reduce.system.files import delete_file
 
 _VALUE_TYPES = {
     "builtins": {"bytearray", "complex", "frozenset", "range", "set"},
@@ -44,7 +45,7 @@ def describe_stored(source: RingInput) -> Iterator[SplitContent | None]:
             else:
                 path = source.fetch_block(ref, Path(folder, "block"))
                 yield _describe(split, path.read_bytes())
-                path.unlink()
+                delete_file(path)
 
 
 def _describe(split: Split, block: bytes) -> SplitContent | None:

@@ -1,0 +1,25 @@
+"""What differs between Linux, macOS and Windows. Nothing outside this package asks for the system.
+
+Each topic has one interface, and a module for each kind of system.
+"""
+
+from __future__ import annotations
+
+import sys
+
+IS_LINUX = sys.platform == "linux"
+IS_MACOS = sys.platform == "darwin"
+IS_WINDOWS = sys.platform == "win32"
+NAME = "Windows" if IS_WINDOWS else "macOS" if IS_MACOS else "Linux" if IS_LINUX else sys.platform
+
+
+def refuse_on_windows(feature: str) -> None:
+    """Raise on Windows that ``feature``, such as "a cluster", is not available there."""
+    if IS_WINDOWS:
+        from map_reduce.errors import ConfigError
+
+        raise ConfigError(
+            f"{feature} is not available on Windows, where jobs run on this machine only. Use WSL "
+            "(https://learn.microsoft.com/windows/wsl/install), in which everything works as on "
+            "Linux"
+        )

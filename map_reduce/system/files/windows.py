@@ -1,0 +1,286 @@
+"""Files on Windows. ``posix.py`` describes the functions."""
+
+# ruff: noqa: E402  the assertion keeps type checkers of other systems out of this module
+
+from __future__ import annotations
+
+import sys
+
+assert sys.platform == "win32"
+
+import _winapi
+import ctypes
+import errno
+import msvcrt
+import os
+import shutil
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from ctypes import wintypes
+
+from map_reduce.system.files.access_lists import grants_to_everyone
+from map_reduce.system.paths import long_folder, long_form
+
+AnyPath = str | os.PathLike[str]
+
+CAN_SEE_WRITERS = False
+
+HELD_S_MAX = 3.0
+"""How long to wait for a program that has opened a file, such as a virus scanner."""
+
+TREE_HELD_S_MAX = 1.0
+"""The same for a folder that is removed. A later run removes what stays."""
+
+_ACCESS_DENIED, _SHARING_VIOLATION, _LOCK_VIOLATION, _MAPPED_FILE = 5, 32, 33, 1224
+_IN_USE = (_ACCESS_DENIED, _SHARING_VIOLATION, _LOCK_VIOLATION, _MAPPED_FILE)
+
+_READ, _WRITE, _APPEND = 0x80000000, 0x40000000, 0x120114
+_SHARE_ALL = 7
+_CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS, _TRUNCATE_EXISTING = range(1, 6)
+_OPEN_FOLDER, _OPEN_LINK = 0x02000000, 0x00200000
+_LOCK_AT_ONCE, _LOCK_EXCLUSIVE = 1, 2
+_ACCESS_LIST = 4
+
+_LOCKED_OFFSET = 1 << 62
+"""Nobody can read a locked byte, so this one is far beyond the end of any file."""
+
+_POSITION_LOCKS = [threading.Lock() for _ in range(64)]
+
+
+class _Overlapped(ctypes.Structure):
+    _fields_ = (
+        ("internal", ctypes.c_void_p * 2),
+        ("offset", ctypes.c_uint64),
+        ("event", wintypes.HANDLE),
+    )
+
+
+_kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+_kernel.CreateFileW.restype = wintypes.HANDLE
+_kernel.CreateFileW.argtypes = (
+    *(wintypes.LPCWSTR, wintypes.DWORD, wintypes.DWORD, wintypes.LPVOID),
+    *(wintypes.DWORD, wintypes.DWORD, wintypes.HANDLE),
+)
+_kernel.LockFileEx.argtypes = (wintypes.HANDLE, *[wintypes.DWORD] * 4, wintypes.LPVOID)
+
+
+def _last_error(path: AnyPath | None = None) -> OSError:
+    code = ctypes.get_last_error()
+    return OSError(0, ctypes.FormatError(code).rstrip("."), path and os.fspath(path), code)
+
+
+def open_descriptor(path: AnyPath, flags: int, attributes: int = 0) -> int:
+    access = _READ | _WRITE if flags & os.O_RDWR else _WRITE if flags & os.O_WRONLY else _READ
+    if flags & os.O_APPEND:  # without the right to write elsewhere, each write goes to the end
+        access = _READ | _APPEND
+    if flags & os.O_CREAT:
+        existing = _CREATE_ALWAYS if flags & os.O_TRUNC else _OPEN_ALWAYS
+        creation = _CREATE_NEW if flags & os.O_EXCL else existing
+    else:
+        creation = _TRUNCATE_EXISTING if flags & os.O_TRUNC else _OPEN_EXISTING
+    if "\0" in (name := long_form(path)):
+        raise ValueError("embedded null character")
+    handle = _kernel.CreateFileW(name, access, _SHARE_ALL, None, creation, attributes, None)
+    if handle == wintypes.HANDLE(-1).value:
+        raise _last_error(path)
+    try:
+        return msvcrt.open_osfhandle(handle, flags & os.O_APPEND | os.O_NOINHERIT)
+    except OSError:
+        _winapi.CloseHandle(handle)
+        raise
+
+
+DELETABLE: Callable[[str, int], int] | None = open_descriptor
+
+
+def open_unfollowed(path: AnyPath) -> int:
+    return open_descriptor(path, os.O_RDONLY, _OPEN_LINK)
+
+
+@contextmanager
+def _positioned(descriptor: int, offset: int) -> Iterator[None]:
+    """Windows moves the position even if a read names its offset."""
+    with _POSITION_LOCKS[descriptor % len(_POSITION_LOCKS)]:
+        position = os.lseek(descriptor, 0, os.SEEK_CUR)
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        try:
+            yield
+        finally:
+            os.lseek(descriptor, position, os.SEEK_SET)
+
+
+def read_at(descriptor: int, size_bytes: int, offset: int) -> bytes:
+    with _positioned(descriptor, offset):
+        return os.read(descriptor, size_bytes)
+
+
+def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
+    with _positioned(descriptor, offset):
+        return os.write(descriptor, data)
+
+
+def lock_file(descriptor: int, *, wait: bool = False) -> None:
+    how = _LOCK_EXCLUSIVE if wait else _LOCK_EXCLUSIVE | _LOCK_AT_ONCE
+    place = ctypes.byref(_Overlapped(offset=_LOCKED_OFFSET))
+    if not _kernel.LockFileEx(msvcrt.get_osfhandle(descriptor), how, 0, 1, 0, place):
+        if (error := _last_error()).winerror == _LOCK_VIOLATION:
+            raise BlockingIOError(errno.EAGAIN, "the file is locked")
+        raise error
+
+
+def sync_data(descriptor: int) -> None:
+    os.fsync(descriptor)
+
+
+def sync_path(path: AnyPath) -> None:
+    try:
+        descriptor = open_descriptor(path, os.O_WRONLY, _OPEN_FOLDER)  # a flush needs this right
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        if not os.path.isdir(long_form(path)):  # only some file systems can flush a folder
+            raise
+
+
+def _pauses(seconds: float) -> Iterator[None]:
+    """Yield at once, and then after growing pauses until the time is over."""
+    end_s, pause_s = time.monotonic() + seconds, 0.001
+    yield
+    while time.monotonic() < end_s:
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, 0.1)
+        yield
+
+
+def _when_free(operation: Callable[..., None], *paths: AnyPath) -> None:
+    """Repeat an operation while one of its files is in use."""
+    for _ in _pauses(HELD_S_MAX):
+        try:
+            return operation(*map(long_form, paths))
+        except OSError as error:
+            if error.winerror not in _IN_USE:
+                raise
+            code = error.winerror
+    name = os.path.basename(paths[-1])
+    reason = f"{name} is open in another program, or is read-only; close it there"
+    raise OSError(0, reason, os.fspath(paths[-1]), code)
+
+
+def replace_file(source: AnyPath, target: AnyPath) -> None:
+    _when_free(os.replace, source, target)
+
+
+def replace_equal_file(source: AnyPath, target: AnyPath) -> None:
+    def replace_or_keep(new: str, old: str) -> None:
+        try:
+            os.replace(new, old)
+        except OSError as error:
+            if error.winerror not in _IN_USE or not os.path.isfile(old):
+                raise
+            discard_file(new)
+
+    _when_free(replace_or_keep, source, target)
+
+
+def delete_file(path: AnyPath) -> None:
+    with suppress(FileNotFoundError):
+        _when_free(os.unlink, path)
+
+
+def discard_file(path: AnyPath) -> None:
+    with suppress(FileNotFoundError, PermissionError):
+        os.unlink(long_form(path))
+
+
+def remove_tree(folder: AnyPath) -> None:
+    def delete_read_only(operation: object, path: str, error: object) -> None:
+        with suppress(OSError):
+            if not os.lstat(path).st_mode & stat.S_IWRITE:
+                os.chmod(path, stat.S_IWRITE)
+
+    root = long_folder(folder)
+    for _ in _pauses(TREE_HELD_S_MAX):
+        shutil.rmtree(root, onerror=delete_read_only)
+        if not os.path.lexists(root):
+            return
+
+
+def changed_at_ns(status: os.stat_result) -> int:
+    # st_ctime is the time of creation. NTFS also has a time of change, but programs can set it, and
+    # it is only certain once the writer has closed the file.
+    return 0
+
+
+def allocated_bytes(status: os.stat_result) -> int:
+    return status.st_size
+
+
+def disk_bytes(folder: AnyPath) -> tuple[int, int]:
+    usage = shutil.disk_usage(long_form(folder))
+    return usage.total, usage.free
+
+
+def open_files_max() -> int | None:
+    return None
+
+
+def read_attribute(path: AnyPath, name: str) -> bytes:
+    return b""
+
+
+def write_attribute(path: AnyPath, name: str, value: bytes) -> bool:
+    return False
+
+
+def user_id() -> int:
+    return 0
+
+
+def copy_owner(status: os.stat_result, descriptor: int) -> None:
+    """A new file has the access list of its folder already."""
+
+
+def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:
+    security = ctypes.WinDLL("advapi32", use_last_error=True)
+    name, size, text = long_form(path), wintypes.DWORD(), wintypes.LPWSTR()
+    security.GetFileSecurityW(name, _ACCESS_LIST, None, 0, ctypes.byref(size))
+    found = ctypes.create_string_buffer(size.value)
+    if not (
+        security.GetFileSecurityW(name, _ACCESS_LIST, found, size, ctypes.byref(size))
+        and security.ConvertSecurityDescriptorToStringSecurityDescriptorW(
+            found, 1, _ACCESS_LIST, ctypes.byref(text), None
+        )
+    ):
+        return True  # the disk has no access lists, or this user is not even allowed to see them
+    try:
+        return grants_to_everyone(text.value or "", reading=bool(rights & 0o044))
+    finally:
+        _kernel.LocalFree(text)
+
+
+def advise_closing(folder: AnyPath, mode: str) -> str:
+    user = os.environ.get("USERNAME", "%USERNAME%")
+    return f'icacls "{folder}" /inheritance:r /grant:r "{user}:(OI)(CI)F"'
+
+
+def await_write(descriptor: int, size_bytes: int) -> None:
+    """Windows has no such call."""
+
+
+def has_other_writer(descriptor: int) -> bool:
+    # An open that forbids writing would tell, but a logger that opens its file just then fails.
+    return False
+
+
+def is_pipe_empty(descriptor: int) -> bool:
+    try:
+        while not _winapi.PeekNamedPipe(msvcrt.get_osfhandle(descriptor))[0]:
+            time.sleep(0.01)
+    except BrokenPipeError:
+        return True
+    return False
