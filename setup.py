@@ -4,32 +4,29 @@ The extension is optional. Without a compiler or Python's headers, the package i
 it, and does the same work in Python (map_reduce/util/native.py).
 """
 
-import shutil
 from glob import glob
 
 from setuptools import Extension, setup
-from setuptools.command.build_py import build_py
+from setuptools.command.build_ext import build_ext
+
+MSVC_FLAGS = ["/std:c11", "/utf-8"]
+OTHER_FLAGS = ["-O3", "-fvisibility=hidden"]  # without -O3, counting line ends is not vectorised
 
 
-class BuildWithSources(build_py):
-    """Put the C sources into the package, so that ``map-reduce up`` can send them to hosts."""
-
-    def run(self) -> None:
-        super().run()
-        target = f"{self.build_lib}/map_reduce/_kernel_sources"
-        shutil.rmtree(target, ignore_errors=True)  # an earlier build can have other files
-        shutil.copytree("native", target, ignore=shutil.ignore_patterns("*[!ch]"))
+class BuildWithFlags(build_ext):
+    def build_extension(self, extension: Extension) -> None:
+        is_msvc = self.compiler.compiler_type == "msvc"
+        extension.extra_compile_args = MSVC_FLAGS if is_msvc else OTHER_FLAGS
+        super().build_extension(extension)
 
 
 setup(
-    cmdclass={"build_py": BuildWithSources},
+    cmdclass={"build_ext": BuildWithFlags},
     ext_modules=[
         Extension(
             "map_reduce._kernel",
             sorted(glob("native/*.c")),
             depends=sorted(glob("native/*.h")),
-            # Without -O3, counting line ends is not vectorised.
-            extra_compile_args=["-O3", "-fvisibility=hidden"],
             optional=True,
         )
     ],

@@ -12,7 +12,7 @@
 static PyObject *
 keep_freed(PyObject *Py_UNUSED(module), PyObject *bytes_max)
 {
-    long most = PyLong_AsLong(bytes_max);
+    Py_ssize_t most = PyLong_AsSsize_t(bytes_max);
     if (most == -1 && PyErr_Occurred()) {
         return NULL;
     }

@@ -172,8 +172,8 @@ value_at(Array *array, Py_ssize_t row)
         return text_of_view(array, at);
     }
     if (width == 16) {
-        __int128 wide = READ(__int128, at);
-        return wide == (int64_t)wide ? cached_number(array, (int64_t)wide) : NULL;
+        Wide wide = read_wide(at);
+        return fits_int64(wide) ? cached_number(array, (int64_t)wide.low) : NULL;
     }
     int64_t number = signed_at(at, width), end;
     switch (array->kind) {
@@ -203,9 +203,9 @@ fits_description(const Array *array, Py_ssize_t offset, Py_ssize_t rows)
                    : kind == DECIMAL                  ? is_word || width == 16
                    : kind == TEXT                     ? is_word && array->text_count == 1
                                                       : is_word && (kind == FLOAT || kind == DATE || kind == TIMESTAMP);
-    __int128 end = (__int128)offset + rows;
-    return is_known && offset >= 0 && rows >= 0 && (end + (kind == TEXT)) * width <= array->items.len &&
-           (!array->valid.len || (end + 7) / 8 <= array->valid.len);
+    size_t end = (size_t)offset + (size_t)rows;
+    return is_known && offset >= 0 && rows >= 0 && end + (kind == TEXT) <= (size_t)(array->items.len / width) &&
+           (!array->valid.len || (end + 7) / 8 <= (size_t)array->valid.len);
 }
 
 /* Take the buffers of the texts, and make the cache. -1: an exception. */

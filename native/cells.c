@@ -33,9 +33,10 @@ divide_exactly(uint64_t digits, int places)
     for (int place = 0; place < places; place++) {
         divisor *= 5;
     }
-    int shift = 64 + __builtin_clzll(digits);
-    unsigned __int128 scaled = (unsigned __int128)digits << shift, quotient = scaled / divisor;
-    return ldexp((double)(quotient | (quotient * divisor != scaled)), -shift - places);
+    int shift = leading_zeros(digits);
+    Wide quotient = wide_quotient(digits << shift, divisor);
+    quotient.low |= quotient.low * divisor != 0; /* the dividend ends with 64 zeros */
+    return ldexp(float_of_wide(quotient), -64 - shift - places);
 }
 
 static RowEnd

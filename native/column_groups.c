@@ -22,10 +22,12 @@
 #define BEST_MAX 128     /* for more, all values are returned */
 #define EXACT_INT_MAX ((int64_t)1 << 53)
 
-typedef struct __attribute__((packed, aligned(4))) {
+#pragma pack(push, 4)
+typedef struct {
     uint64_t bits; /* for a text, its number */
     uint32_t key : 24, kind : 8;
 } Value;
+#pragma pack(pop)
 
 #define ROWS_MAX ((size_t)1 << 24) /* so that the number of a key fits in a Value */
 
@@ -177,15 +179,15 @@ groups_add(ColumnGroups *groups, PyObject *args)
 /* ---- Python objects ---- */
 
 static PyObject *
-new_int(__int128 number)
+new_int(Wide number)
 {
-    if (number == (int64_t)number) {
-        return PyLong_FromLongLong((int64_t)number);
+    if (fits_int64(number)) {
+        return PyLong_FromLongLong((int64_t)number.low);
     }
-    unsigned __int128 size = number < 0 ? -(unsigned __int128)number : (unsigned __int128)number;
+    Wide size = wide_magnitude(number);
     char digits[40];
-    snprintf(digits, sizeof digits, "%s%llx%016llx", number < 0 ? "-" : "", (unsigned long long)(size >> 64),
-             (unsigned long long)size);
+    snprintf(digits, sizeof digits, "%s%llx%016llx", is_negative_wide(number) ? "-" : "", (unsigned long long)size.high,
+             (unsigned long long)size.low);
     return PyLong_FromString(digits, NULL, 16);
 }
 
@@ -323,21 +325,22 @@ add_floats(const Group *group, double partials[PARTIALS_MAX])
     if (highest > EXPONENT_MAX || highest - lowest > SPREAD_MAX) {
         return 0;
     }
-    __int128 units = 0;
+    Wide units = {0};
     for (const Value *value = group->values; value < end; value++) {
         if (value->kind == CELL_FLOAT && value->bits << 1) {
             uint64_t is_normal = (value->bits >> 52 & 0x7ff) != 0;
             int64_t significand = (int64_t)((value->bits & (EXACT_INT_MAX / 2 - 1)) | is_normal << 52);
-            int64_t factor = (int64_t)1 << (exponent_of(value->bits) - lowest);
-            units += (__int128)(value->bits >> 63 ? -significand : significand) * factor;
+            int shift = exponent_of(value->bits) - lowest;
+            units = wide_sum(units, wide_of_int(value->bits >> 63 ? -significand : significand, shift));
         }
     }
     int count = 0;
     do {
-        double rounded = (double)units;
-        partials[count++] = ldexp(rounded, lowest - 1075);
-        units -= (__int128)rounded;
-    } while (units);
+        int is_negative = is_negative_wide(units);
+        double size = float_of_wide(wide_magnitude(units));
+        partials[count++] = ldexp(is_negative ? -size : size, lowest - 1075);
+        units = wide_sum(units, is_negative ? wide_of_float(size) : wide_negated(wide_of_float(size)));
+    } while (units.low || units.high);
     return count;
 }
 
@@ -358,14 +361,13 @@ static PyObject *
 decimal_total_of(const Group *group)
 {
     int kind = group->values->kind;
-    __int128 total = 0, magnitude = 0;
+    Wide total = {0}, magnitude = {0};
     for (const Value *value = group->values; value < group->values + group->count; value++) {
         if (value->kind != kind) {
             return all_of(group);
         }
-        __int128 number = (int64_t)value->bits;
-        total += number;
-        magnitude += number < 0 ? -number : number;
+        total = wide_sum(total, wide_of_int((int64_t)value->bits, 0));
+        magnitude = wide_sum(magnitude, (Wide){.low = value->bits >> 63 ? 0 - value->bits : value->bits});
     }
     Py_ssize_t count = (Py_ssize_t)group->count;
     PyObject *units = PyBytes_FromStringAndSize(NULL, count * (Py_ssize_t)sizeof(uint64_t));
@@ -390,10 +392,10 @@ total_of(const Group *group)
     }
     double partials[PARTIALS_MAX];
     int floats = 0;
-    __int128 ints = 0;
+    Wide ints = {0};
     for (const Value *value = group->values; value < group->values + group->count; value++) {
         if (value->kind == CELL_INT) {
-            ints += (int64_t)value->bits;
+            ints = wide_sum(ints, wide_of_int((int64_t)value->bits, 0));
         }
         else if (value->kind == CELL_FLOAT) {
             floats = 1;

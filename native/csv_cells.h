@@ -19,9 +19,8 @@
 
 #include <stddef.h>
 #include <string.h>
-#ifdef __SSE2__
-#include <emmintrin.h>
-#endif
+
+#include "portable.h"
 
 #define CSV_NOT_PLAIN (-1)
 
@@ -42,7 +41,7 @@ typedef struct {
 static inline const char *
 csv_find(const char *at, const char *end, char wanted)
 {
-#ifdef __SSE2__
+#ifdef HAS_SSE2
     for (; end - at >= 16; at += 16) {
         __m128i bytes = _mm_loadu_si128((const __m128i *)at);
 #define CSV_EQUAL(byte) _mm_cmpeq_epi8(bytes, _mm_set1_epi8(byte))
@@ -50,7 +49,7 @@ csv_find(const char *at, const char *end, char wanted)
             _mm_or_si128(_mm_or_si128(CSV_EQUAL(wanted), CSV_EQUAL(0)), _mm_or_si128(CSV_EQUAL('\r'), CSV_EQUAL('\n'))));
 #undef CSV_EQUAL
         if (found) {
-            return at + __builtin_ctz((unsigned)found);
+            return at + trailing_zeros((unsigned)found);
         }
     }
 #endif

@@ -26,13 +26,11 @@ read_4(const char *at)
 static inline void
 load_short_key(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
 {
-#if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
+#if PY_LITTLE_ENDIAN
     if (bytes && at + bytes - from >= 16) {
-        const char *last = at + bytes - 16;
-        unsigned __int128 both = (unsigned __int128)read_8(last + 8) << 64 | read_8(last);
-        both >>= 8 * (16 - bytes);
-        *a = (uint64_t)both;
-        *b = (uint64_t)(both >> 64);
+        Wide both = wide_shifted_right(read_wide(at + bytes - 16), 8 * (16 - (int)bytes));
+        *a = both.low;
+        *b = both.high;
         return;
     }
 #endif
@@ -45,8 +43,8 @@ load_short_key(const char *at, size_t bytes, const char *from, uint64_t *a, uint
 static inline uint64_t
 mix(uint64_t x, uint64_t y)
 {
-    unsigned __int128 product = (unsigned __int128)x * y;
-    return (uint64_t)product ^ (uint64_t)(product >> 64);
+    Wide product = wide_product(x, y);
+    return product.low ^ product.high;
 }
 
 static inline uint64_t

@@ -40,7 +40,7 @@ kinds_of(PyObject *Py_UNUSED(module), PyObject *arg)
     PyTypeObject *last = NULL; /* is in the set, and so alive */
     for (Py_ssize_t at = 0; kinds != NULL && at < PySequence_Fast_GET_SIZE(values); at++) {
         if (at + PREFETCH_DISTANCE < PySequence_Fast_GET_SIZE(values)) {
-            __builtin_prefetch(PySequence_Fast_GET_ITEM(values, at + PREFETCH_DISTANCE));
+            PREFETCH(PySequence_Fast_GET_ITEM(values, at + PREFETCH_DISTANCE));
         }
         PyTypeObject *kind = Py_TYPE(PySequence_Fast_GET_ITEM(values, at));
         if (kind != last) {
@@ -97,7 +97,7 @@ sort_pairs(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
     }
     for (Py_ssize_t at = 0; at < count; at++) {
         if (at + PREFETCH_DISTANCE < count) {
-            __builtin_prefetch(keys[at + PREFETCH_DISTANCE]);
+            PREFETCH(keys[at + PREFETCH_DISTANCE]);
         }
         PyObject *key = keys[at];
         if (!PyUnicode_CheckExact(key) || PyUnicode_KIND(key) != PyUnicode_1BYTE_KIND) {

@@ -55,7 +55,7 @@ place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
             return place;
         }
         if (place->tag == *tag) {
-            __builtin_prefetch(data + place->value);
+            PREFETCH(data + place->value);
             if (is_key(key, data + place->key, end)) {
                 return place;
             }

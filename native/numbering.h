@@ -79,7 +79,7 @@ static inline void
 prefetch_slot(const Numbering *table, uint32_t hash)
 {
     if (table->slot_count) {
-        __builtin_prefetch(&table->slots[hash & (table->slot_count - 1)]);
+        PREFETCH(&table->slots[hash & (table->slot_count - 1)]);
     }
 }
 

@@ -166,7 +166,7 @@ sort_by_first(Entry *entries, Entry *spare, size_t count)
     if (any == all) {
         return;
     }
-    int differing = 64 - __builtin_clzll(any ^ all), shift = differing > 8 ? differing - 8 : 0;
+    int differing = 64 - leading_zeros(any ^ all), shift = differing > 8 ? differing - 8 : 0;
     size_t ends[256] = {0}, start = 0;
     for (size_t at = 0; at < count; at++) {
         ends[entries[at].first >> shift & 255]++;
@@ -551,8 +551,8 @@ static void
 look_ahead(const Pairs *pairs, size_t at)
 {
     if (at < pairs->count) {
-        __builtin_prefetch(item_of(pairs, pairs->entries[at].key));
-        __builtin_prefetch(first_value_of(pairs, &pairs->entries[at]));
+        PREFETCH(item_of(pairs, pairs->entries[at].key));
+        PREFETCH(first_value_of(pairs, &pairs->entries[at]));
     }
 }
 
@@ -586,7 +586,7 @@ pairs_pickled(Pairs *pairs, PyObject *args)
             const Entry *later = &entries[Py_MIN(at + 2 * PREFETCH_DISTANCE, count - 1)]; /* it has left the cache again */
             const char *coming = values ? first_value_of(pairs, later) : item_of(pairs, later->key);
             for (size_t line = 0; line < (values ? 3 : 1); line++) {
-                __builtin_prefetch((const void *)((uintptr_t)coming + 64 * line));
+                PREFETCH((const void *)((uintptr_t)coming + 64 * line));
             }
             const char *item = values ? first_value_of(pairs, &entries[at]) : item_of(pairs, entries[at].key);
             size_t size = bytes_of_item(item);
@@ -669,7 +669,7 @@ values_of(Pairs *pairs, const Entry *group)
     for (size_t at = 0; values != NULL && at < group->values; at++) {
         if (left == 0) {
             if (entry + PREFETCH_DISTANCE < pairs->entries + pairs->count) {
-                __builtin_prefetch(first_value_of(pairs, entry + PREFETCH_DISTANCE));
+                PREFETCH(first_value_of(pairs, entry + PREFETCH_DISTANCE));
             }
             left = value_count_of(entry);
             item = first_value_of(pairs, entry++);
@@ -707,7 +707,7 @@ pairs_groups(Pairs *pairs, PyObject *args)
     for (Py_ssize_t at = 0; !failed && at < count; at++) {
         const Entry *group = &groups[at];
         if (at + 2 * PREFETCH_DISTANCE < count) {
-            __builtin_prefetch(&pairs->entries[groups[at + 2 * PREFETCH_DISTANCE].key]);
+            PREFETCH(&pairs->entries[groups[at + 2 * PREFETCH_DISTANCE].key]);
         }
         if (at + PREFETCH_DISTANCE < count) {
             look_ahead(pairs, groups[at + PREFETCH_DISTANCE].key);

@@ -27,24 +27,30 @@ bit_at(const Py_buffer *bits, Py_ssize_t at)
 }
 
 #define READ(type) (memcpy(&(type){0}, at, sizeof(type)))
-#define READ_INT(bits) (column->is_signed ? (__int128)*(int##bits##_t *)READ(int##bits##_t) \
-                                          : (__int128)*(uint##bits##_t *)READ(uint##bits##_t))
+#define READ_INT(bits) (column->is_signed ? (int64_t)*(int##bits##_t *)READ(int##bits##_t) \
+                                          : (int64_t)*(uint##bits##_t *)READ(uint##bits##_t))
 
-static inline __int128
-int_at(const Column *column, const Py_buffer *ints, Py_ssize_t width, Py_ssize_t row)
+/* Whether the int fits in *number. */
+static inline int
+read_int(const Column *column, const Py_buffer *ints, Py_ssize_t width, Py_ssize_t row, int64_t *number)
 {
     const char *at = (const char *)ints->buf + row * width;
     switch (width) {
     case 1:
-        return READ_INT(8);
+        *number = READ_INT(8);
+        return 1;
     case 2:
-        return READ_INT(16);
+        *number = READ_INT(16);
+        return 1;
     case 4:
-        return READ_INT(32);
+        *number = READ_INT(32);
+        return 1;
     case 8:
-        return READ_INT(64);
+        *number = *(int64_t *)READ(int64_t);
+        return *number >= 0 || column->is_signed;
     default:
-        return *(__int128 *)READ(__int128);
+        *number = (int64_t)read_wide(at).low;
+        return fits_int64(read_wide(at));
     }
 }
 
@@ -66,20 +72,22 @@ read_cell(const Column *column, Py_ssize_t row, Cell *cell, uint32_t *known_keys
         *cell = float_cell(column->width == 4 ? *(float *)READ(float) : *(double *)READ(double));
         return 1;
     }
+    int64_t code, number, end;
     if (column->code_width) {
-        __int128 code = int_at(column, &column->codes, column->code_width, row);
-        if (code < 0 || code > column->most) {
+        if (!read_int(column, &column->codes, column->code_width, row, &code) || code < 0 || code > column->most) {
             return 0;
         }
         row = (Py_ssize_t)code;
     }
-    __int128 number = int_at(column, &column->items, column->width, row);
+    if (!read_int(column, &column->items, column->width, row, &number)) {
+        return 0;
+    }
     if (column->kind != CELL_TEXT) {
         *cell = (Cell){.kind = column->kind, .bits = (uint64_t)number};
         return column->least <= number && number <= column->most;
     }
-    __int128 end = int_at(column, &column->items, column->width, row + 1);
-    if (number < 0 || end < number || end > column->text.len) {
+    if (!read_int(column, &column->items, column->width, row + 1, &end) || number < 0 || end < number ||
+        end > column->text.len) {
         return 0;
     }
     *cell = text_cell(end ? (const char *)column->text.buf + number : "", (Py_ssize_t)(end - number), NULL);
@@ -102,6 +110,13 @@ is_width(Py_ssize_t bytes)
     return bytes > 0 && bytes <= 16 && (bytes & (bytes - 1)) == 0;
 }
 
+/* Whether a buffer has room for so many items. */
+static inline int
+holds(const Py_buffer *buffer, size_t count, Py_ssize_t width)
+{
+    return is_width(width) && count <= (size_t)(buffer->len / width);
+}
+
 /* -1: an exception, and nothing has to be released. */
 static int
 read_column(PyObject *description, Py_ssize_t rows, Column *column)
@@ -116,13 +131,12 @@ read_column(PyObject *description, Py_ssize_t rows, Column *column)
     int is_kind = kind == CELL_FLOAT ? width == 4 || width == 8
                                      : kind == CELL_INT || kind == CELL_TEXT || kind == CELL_BOOL ||
                                            (CELL_CODED <= kind && kind < CELL_KINDS);
-    __int128 end = (__int128)column->offset + rows, bit_bytes = (end + 7) / 8;
-    __int128 items = (has_codes ? (__int128)column->most + 1 : end) + (kind == CELL_TEXT);
-    __int128 item_bytes = kind == CELL_BOOL ? bit_bytes : items * (is_width(width) ? width : 0);
-    int do_codes_fit = !has_codes || (kind == CELL_TEXT && is_width(column->code_width) &&
-                                      end * column->code_width <= column->codes.len);
-    if (!is_width(width) || !is_kind || !do_codes_fit || column->offset < 0 || item_bytes > column->items.len ||
-        (column->valid.len && bit_bytes > column->valid.len)) {
+    size_t end = (size_t)column->offset + (size_t)rows, bit_bytes = end / 8 + (end % 8 != 0);
+    size_t items = (has_codes ? (size_t)Py_MAX(column->most, -1) + 1 : end) + (kind == CELL_TEXT);
+    int do_items_fit = kind == CELL_BOOL ? holds(&column->items, bit_bytes, 1) : holds(&column->items, items, width);
+    int do_codes_fit = !has_codes || (kind == CELL_TEXT && holds(&column->codes, end, column->code_width));
+    if (!is_width(width) || !is_kind || !do_codes_fit || column->offset < 0 || !do_items_fit ||
+        (column->valid.len && !holds(&column->valid, bit_bytes, 1))) {
         PyErr_SetString(PyExc_ValueError, "the buffers of a column do not fit its description");
         release_column(column);
         return -1;

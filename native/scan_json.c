@@ -8,10 +8,6 @@
 
 #include "scan_json.h"
 
-#ifdef __SSE2__
-#include <emmintrin.h>
-#endif
-
 #define DEPTH_MAX 32
 #define NUMBER_BYTES_MAX 400 /* Python refuses ints with very many digits */
 #define ESCAPED_NAME_BYTES_MAX 256
@@ -108,7 +104,7 @@ unescape(const char *at, Py_ssize_t length, char *start)
 static inline const char *
 find_special(const char *at, const char *end)
 {
-#ifdef __SSE2__
+#ifdef HAS_SSE2
     for (; end - at >= 16; at += 16) {
         __m128i bytes = _mm_loadu_si128((const __m128i *)at);
         __m128i controls = _mm_cmpeq_epi8(_mm_min_epu8(bytes, _mm_set1_epi8(' ' - 1)), bytes);
@@ -116,7 +112,7 @@ find_special(const char *at, const char *end)
         __m128i backslashes = _mm_cmpeq_epi8(bytes, _mm_set1_epi8('\\'));
         int found = _mm_movemask_epi8(_mm_or_si128(controls, _mm_or_si128(quotes, backslashes)));
         if (found) {
-            return at + __builtin_ctz((unsigned)found);
+            return at + trailing_zeros((unsigned)found);
         }
     }
 #endif
@@ -175,7 +171,7 @@ skip_word(const char *at, const char *end, const char *word)
 static const char *skip_object(const char *at, const char *end, int depth, Members *wanted);
 static const char *skip_array(const char *at, const char *end, int depth);
 
-static inline __attribute__((always_inline)) const char *
+static ALWAYS_INLINE const char *
 skip_value(const char *at, const char *end, int depth, int *is_escaped)
 {
     if (is_at(at, end, '"')) {

@@ -8,6 +8,8 @@
 #include <stdint.h>
 #include <string.h>
 
+#include "portable.h"
+
 /* A loop over items that lie all over memory prefetches the item that is this many steps ahead. */
 #define PREFETCH_DISTANCE 8
 
@@ -52,6 +54,15 @@ finish_tuple_hash(uint64_t state, uint64_t length)
 {
     state += length ^ (TUPLE_HASH_START ^ 3527539u);
     return state == UINT64_MAX ? 1546275796 : (Py_hash_t)state;
+}
+
+/* Load an int of 128 bits in the machine's order of bytes, as Arrow has it. */
+static inline Wide
+read_wide(const char *at)
+{
+    uint64_t halves[2];
+    memcpy(halves, at, sizeof halves);
+    return (Wide){halves[PY_BIG_ENDIAN], halves[PY_LITTLE_ENDIAN]};
 }
 
 /* hash((key,)) % prime, as in execution/shuffle/keys.py, computed from the key's own hash. */

@@ -3,7 +3,9 @@
 #include "table.h"
 #include "lines.h"
 
+#ifdef __linux__
 #include <sys/mman.h>
+#endif
 
 struct Chunk {
     Chunk *before;
@@ -115,7 +117,7 @@ add_one(Table *table, Staged *pair)
             (bytes <= 16 ? slot->b == pair->b
                          : !memcmp((char *)(uintptr_t)slot->b, (char *)(uintptr_t)pair->b, bytes))) {
             int64_t sum;
-            if (__builtin_add_overflow(slot->sum, pair->value, &sum)) {
+            if (add_overflows(slot->sum, pair->value, &sum)) {
                 return 0;
             }
             slot->sum = sum;
@@ -233,7 +235,7 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
 {
     size_t most = HEAD_BYTES + 16;
     for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
+        PREFETCH(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
         most += 2 * bytes_of(slots[at]->kind) + 15; /* two bytes of UTF-8 for one of Latin-1, at most */
     }
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most);
@@ -243,7 +245,7 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
     char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
     for (Py_ssize_t at = 0; at < count; at++) {
         const Slot *later = slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at];
-        __builtin_prefetch(bytes_of(later->kind) > 16 ? (const void *)(uintptr_t)later->b : later);
+        PREFETCH(bytes_of(later->kind) > 16 ? (const void *)(uintptr_t)later->b : later);
         to = put_key(to, slots[at]);
         if (to == NULL) {
             Py_DECREF(made);
@@ -256,7 +258,7 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
     }
     to = put_mark(to);
     for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
+        PREFETCH(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
         to = put_value(to, slots[at]->sum);
     }
     return finish_pickle(made, put_end_of_list(to), counts ? 3 : 2);

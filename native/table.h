@@ -118,7 +118,7 @@ stage(Table *table, const char *key, size_t bytes, const char *from, int width, 
         pair->a = pair->hash = hash_of_long(table->seeds, key, bytes);
         pair->b = (uint64_t)(uintptr_t)key;
     }
-    __builtin_prefetch(&table->slots[pair->hash & table->mask], 1);
+    PREFETCH_FOR_WRITING(&table->slots[pair->hash & table->mask]);
 }
 
 /* The same with a plain str. */

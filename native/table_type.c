@@ -228,7 +228,7 @@ table_deal(Table *table, PyObject *args)
         for (size_t at = 0; at <= table->mask; at++) {
             Slot *slot = &table->slots[at], *later = &table->slots[(at + 2 * PREFETCH_DISTANCE) & table->mask];
             if (later->kind && bytes_of(later->kind) > 16) {
-                __builtin_prefetch((const void *)(uintptr_t)later->b);
+                PREFETCH((const void *)(uintptr_t)later->b);
             }
             if (slot->kind) {
                 uint64_t hash = partitions == 1 ? 0 : slot_partition_hash(slot, (uint64_t)prime);
@@ -282,7 +282,7 @@ table_pickled(Table *table, PyObject *args)
     Py_ssize_t count = 0, bytes = 0;
     while (count < most && (count == 0 || bytes < most_bytes)) {
         if (count + PREFETCH_DISTANCE < most) {
-            __builtin_prefetch(slots[count + PREFETCH_DISTANCE]);
+            PREFETCH(slots[count + PREFETCH_DISTANCE]);
         }
         bytes += (Py_ssize_t)bytes_of(slots[count++]->kind) + 4;
     }
@@ -308,7 +308,7 @@ table_listed(Table *table, PyObject *Py_UNUSED(none))
     }
     for (at = 0; !failed && at < table->used; at++) {
         if (at + PREFETCH_DISTANCE < table->used) {
-            __builtin_prefetch(table->order[at + PREFETCH_DISTANCE]);
+            PREFETCH(table->order[at + PREFETCH_DISTANCE]);
         }
         const Slot *slot = table->order[at];
         size_t its_values = places[slot->number];

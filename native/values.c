@@ -186,12 +186,12 @@ prefetch_parts(PyObject *value)
 {
     if (PyTuple_CheckExact(value)) {
         for (Py_ssize_t at = 0; at < Py_MIN(PyTuple_GET_SIZE(value), 4); at++) {
-            __builtin_prefetch(PyTuple_GET_ITEM(value, at));
+            PREFETCH(PyTuple_GET_ITEM(value, at));
         }
     }
     else if (PyDict_CheckExact(value)) {
         for (size_t line = 0; line < 3; line++) {
-            __builtin_prefetch((const void *)((uintptr_t)((PyDictObject *)value)->ma_keys + 64 * line));
+            PREFETCH((const void *)((uintptr_t)((PyDictObject *)value)->ma_keys + 64 * line));
         }
     }
 }
@@ -208,8 +208,8 @@ write_list(const Writer *writer, PyObject *list)
     written = write_opcode(writer->out, MARK);
     for (Py_ssize_t at = 0; written > 0 && at < count; at++) {
         if (at + 2 * PREFETCH_DISTANCE < count) {
-            __builtin_prefetch(items[at + 2 * PREFETCH_DISTANCE]);
-            __builtin_prefetch((char *)items[at + 2 * PREFETCH_DISTANCE] + 64);
+            PREFETCH(items[at + 2 * PREFETCH_DISTANCE]);
+            PREFETCH((char *)items[at + 2 * PREFETCH_DISTANCE] + 64);
             prefetch_parts(items[at + PREFETCH_DISTANCE]);
         }
         written = is_container(items[at]) ? write_part(writer, items[at], 0) : write_item(writer->out, items[at]);

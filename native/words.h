@@ -17,12 +17,12 @@ is_space(char letter)
 static inline const char *
 word_end(const char *at, const char *end)
 {
-#if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
+#if PY_LITTLE_ENDIAN
     while (end - at >= 8) {
         const uint64_t each = 0x0101010101010101u, high = 0x80 * each;
         uint64_t low = ~((read_8(at) | high) - '!' * each) & high; /* in each byte below '!' */
         if (low) {
-            at += __builtin_ctzll(low) / 8;
+            at += trailing_zeros(low) / 8;
             if (is_space(*at)) {
                 return at;
             }
