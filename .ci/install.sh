@@ -33,6 +33,7 @@ install_basics() {
 install_programs() (
     set +e
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
+    if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
     if is_chosen ssh || is_chosen dask || is_chosen ray; then # They make networks of their own.
         PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2

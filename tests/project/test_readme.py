@@ -12,7 +12,7 @@ import pytest
 from map_reduce.cli.parser import build_parser
 
 ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text()
+README = (ROOT / "README.md").read_text(encoding="utf-8")
 ITEMS, PIPELINE, STARTUP = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 EXPECTED = {"hello": 2, "world": 2, "distributed": 1, "computing": 1, "of": 1, "mapreduce": 1}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -49,7 +50,12 @@ def for_the_shell(command: str) -> str:
 
 def run_command(command: str, folder: Path, typed: str = "") -> str:
     """Return its output. It has to succeed."""
-    done = run(for_the_shell(command), folder, shell=True, input=typed)
+    if sys.platform == "win32":  # the pages quote as PowerShell does, and not as cmd does
+        done = run(
+            [sys.executable, "-m", "map_reduce", *shlex.split(command)[1:]], folder, input=typed
+        )
+    else:
+        done = run(for_the_shell(command), folder, shell=True, input=typed)
     assert done.returncode == 0, f"{command}: {done.stderr}"
     return done.stdout
 
@@ -63,10 +69,10 @@ def run_python_blocks(text: str, folder: Path) -> tuple[list[str], list[str]]:
     files = [textwrap.dedent(block) for block in INDENTED.findall(text)]
     for block in [*PYTHON.findall(text), *files]:
         if saved := SAVED_AS.match(block):
-            (folder / saved[1]).write_text(block)
+            (folder / saved[1]).write_text(block, encoding="utf-8")
         elif not block.startswith(">>>"):
             script += block + "\n"
-    (folder / "page.py").write_text(script)
+    (folder / "page.py").write_text(script, encoding="utf-8")
     done = run([sys.executable, "page.py"], folder)
     assert done.returncode == 0, done.stderr
     shown = [line[len(PRINTED) :] for line in script.splitlines() if line.startswith(PRINTED)]

@@ -1,0 +1,32 @@
+# shellcheck shell=bash
+# What scripts/suites/macos and scripts/suites/windows share. Sourced after common.sh, not run.
+
+case ${1:-} in
+    -h | --help)
+        sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"
+        exit 0
+        ;;
+esac
+
+PROGRAMS=(tests/project/test_readme.py tests/project/test_docs.py::test_examples_of_the_pages_for_users_run)
+PYTEST_FLAGS=(-q -rfE -n logical --maxprocesses 4 --disable-warnings -p no:cacheprovider -m 'not slow'
+    --deselect "${PROGRAMS[1]}[docs/reference")
+HAS_COMPILED_PART='from map_reduce.util.native import compiled; raise SystemExit(compiled is None)'
+export HYPOTHESIS_PROFILE=quick
+unset MAP_REDUCE_COMPILED
+
+skip() {
+    say "SKIPPED: $*"
+    exit 0
+}
+
+# Goes into a copy of the clone without the compiled part. It is in $work, which ends with the script.
+enter_copy() {
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    mkdir "$work/a clöne"
+    cd "$ROOT"
+    cp -Rp map_reduce native tests docs examples setup.py pyproject.toml LICENSE ./*.md "$work/a clöne"
+    cd "$work/a clöne"
+    rm -f map_reduce/_kernel.*
+}
