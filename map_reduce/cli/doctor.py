@@ -11,7 +11,6 @@ import dataclasses
 import difflib
 import os
 import platform
-import resource
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -39,12 +38,14 @@ from map_reduce.server.discovery import certs_in_use, find_cluster, find_origin
 from map_reduce.server.health import ADVICE
 from map_reduce.server.hostnames import own_host
 from map_reduce.server.tokens import credentials
+from map_reduce.system import IS_WINDOWS, LIMITATIONS
+from map_reduce.system.machine import memory_bytes
+from map_reduce.system.processes import open_files_limits
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.roles import WARN_DAYS, Role
 from map_reduce.util import native
 from map_reduce.util.advice import ClusterOrigin, upgrade_nodes
 from map_reduce.util.data_folder import choose_data_folder, make_private
-from map_reduce.util.machine import memory_bytes
 
 OPEN_FILES_MIN = 1024
 
@@ -86,6 +87,8 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield CheckResult(f"map-reduce {describe_this_build()}, Python {platform.python_version()}")
     if native.compiled is None:  # it is optional, so this is no problem
         advice = "install a C compiler and Python's headers, and then map-reduce again"
+        if IS_WINDOWS:
+            advice = "install a wheel of map-reduce for Windows"
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
         yield CheckResult(
@@ -106,12 +109,14 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     workers = f"{config.slots} workers share {memory_mb:,} MiB of memory"
     advice = crowding(config.slots)
     yield CheckResult(workers, 1 if advice else 0, advice)
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if hard != resource.RLIM_INFINITY and hard < OPEN_FILES_MIN:
+    _, hard = open_files_limits()
+    if hard < OPEN_FILES_MIN:
         advice = "raise the limit (ulimit -n, LimitNOFILE= of systemd)"
         yield CheckResult(f"a process may open {hard} files only", 1, advice)
     yield from _check_disks(config)
-    yield from _check_credentials(config, certs)
+    yield from (CheckResult(note, is_note=True) for note in LIMITATIONS)
+    if not IS_WINDOWS:
+        yield from _check_credentials(config, certs)
 
 
 def _check_spelling(environ: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -170,6 +175,9 @@ def _check_expiry(identity: Credentials) -> CheckResult:
 def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckResult]:
     try:
         cluster = find_cluster(address)
+        if cluster is None and IS_WINDOWS:
+            yield CheckResult("each script runs its jobs itself; for clusters, use WSL")
+            return
         if cluster is None:
             yield CheckResult(
                 "no cluster is known here, so each script runs its jobs itself. To start a cluster:"

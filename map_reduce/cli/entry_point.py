@@ -11,12 +11,14 @@ from map_reduce.cli.exit_status import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
 from map_reduce.cli.logs import set_up_logging
 from map_reduce.cli.parser import build_parser
 from map_reduce.errors import ConfigError, MapReduceError, MapReduceWarning
+from map_reduce.system.console import write_output_as_utf8
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command, and return its exit status."""
     if sys.stdout is None:
         raise SystemExit("map-reduce: standard output is closed")
+    write_output_as_utf8()
     try:
         try:
             return _run_command(sys.argv[1:] if arguments is None else arguments)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from map_reduce.errors import did_you_mean
+from map_reduce.system import refuse_on_windows
 from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.redaction import redact_links
 from map_reduce.writers.formats import FORMATS
@@ -145,10 +146,18 @@ def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
     )
 
 
-def command_in(module: str, function: str) -> Callable[[argparse.Namespace], int]:
-    """Return a command that imports its module of ``cli`` only when it runs."""
+def command_in(
+    module: str, function: str, *, needs_posix: str = ""
+) -> Callable[[argparse.Namespace], int]:
+    """Return a command that imports its module of ``cli`` only when it runs.
+
+    Args:
+        needs_posix: the name of the command, if it is refused on Windows.
+    """
 
     def run(options: argparse.Namespace) -> int:
+        if needs_posix:
+            refuse_on_windows(f"map-reduce {needs_posix}")
         status: int = getattr(import_module(f"map_reduce.cli.{module}"), function)(options)
         return status
 

@@ -17,10 +17,9 @@ import os
 import signal
 import sys
 
-FORWARDED_SIGNALS = (
-    *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT),
-    *(signal.SIGUSR1, signal.SIGUSR2),
-)
+from map_reduce.system.signals import available
+
+FORWARDED_SIGNALS = available("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 
 def fork_if_init_process() -> None:

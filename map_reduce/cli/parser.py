@@ -25,6 +25,7 @@ from map_reduce.cli.flags import (
 from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.cli.run_flags import add_run_command
 from map_reduce.cli.up_parser import add_up_and_down
+from map_reduce.system import refuse_on_windows
 from map_reduce.util.arguments import StoreOnce
 
 NODE_DAYS = 365
@@ -142,7 +143,7 @@ def _add_cluster_commands(commands: Any) -> None:
     cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
     cluster.add_argument("--slots", type=int, help="number of worker processes of each node")
     cluster.add_argument("--detach", action="store_true", help="run the cluster in the background")
-    cluster.set_defaults(command=command_in("cluster", "start_cluster"))
+    cluster.set_defaults(command=command_in("cluster", "start_cluster", needs_posix="cluster"))
 
     status = commands.add_parser("status", help="show the nodes of a cluster and their jobs")
     add_cluster_flags(status)
@@ -163,7 +164,7 @@ def _add_cluster_commands(commands: Any) -> None:
     ring.add_argument(
         "--accept", action="store_true", help="stop expecting the nodes that are gone"
     )
-    ring.set_defaults(command=command_in("health", "check_ring"))
+    ring.set_defaults(command=command_in("health", "check_ring", needs_posix="ring"))
 
     ping = commands.add_parser("ping", help="check one node")
     ping.add_argument(
@@ -172,7 +173,7 @@ def _add_cluster_commands(commands: Any) -> None:
     add_certs_flag(ping, "node or client")
     ping.add_argument("--json", action="store_true", help="print JSON for programs")
     ping.add_argument("--alive", action="store_true", help="only check whether the node answers")
-    ping.set_defaults(command=command_in("health", "check_node"))
+    ping.set_defaults(command=command_in("health", "check_node", needs_posix="ping"))
 
     doctor = commands.add_parser(
         "doctor", help="find problems of this machine and its cluster, and say how to fix them"
@@ -198,11 +199,11 @@ def _add_cluster_commands(commands: Any) -> None:
     add_ssh_flags(use)
     use.add_argument("--forget", action="store_true", help="forget the cluster")
     use.add_argument("--source", default="", help=argparse.SUPPRESS)
-    use.set_defaults(command=command_in("use", "choose_cluster"))
+    use.set_defaults(command=command_in("use", "choose_cluster", needs_posix="use"))
 
     stop = commands.add_parser("stop", help="stop all nodes of a cluster")
     add_cluster_flags(stop, "node")
-    stop.set_defaults(command=command_in("cluster", "stop_nodes"))
+    stop.set_defaults(command=command_in("cluster", "stop_nodes", needs_posix="stop"))
 
 
 def _add_node(commands: Any) -> None:
@@ -249,6 +250,7 @@ def _add_node(commands: Any) -> None:
 
 
 def _run_node(options: argparse.Namespace) -> int:
+    refuse_on_windows("map-reduce node")
     fork_if_init_process()  # before the node's imports, whose memory both processes would use
     from map_reduce.cli.node import run_node
 
@@ -279,7 +281,7 @@ def _add_certs(commands: Any) -> None:
     actions = certs.add_subparsers(metavar="ACTION", required=True)
 
     init = actions.add_parser("init", help="make the authority of a cluster")
-    init.set_defaults(command=command_in("certs", "init_authority"))
+    init.set_defaults(command=command_in("certs", "init_authority", needs_posix="certs"))
 
     issue = actions.add_parser("issue", help="make the certificates of a node or a client")
     issue.add_argument("name", nargs="?", metavar="NODE", help="name of the node")
@@ -300,7 +302,7 @@ def _add_certs(commands: Any) -> None:
         help=f"all addresses of a network (at most {NETWORK_HOSTS_MAX})",
     )
     issue.add_argument("--renew", action="store_true", help="replace the existing ones")
-    issue.set_defaults(command=command_in("certs", "issue_certs"))
+    issue.set_defaults(command=command_in("certs", "issue_certs", needs_posix="certs"))
 
     renew = actions.add_parser(
         "renew", help="renew all certificates that expire soon or have expired"
@@ -312,7 +314,7 @@ def _add_certs(commands: Any) -> None:
         metavar="DAYS",
         help=f"renew all that expire within this number of days (default {DUE_DAYS})",
     )
-    renew.set_defaults(command=command_in("certs", "renew_certs"))
+    renew.set_defaults(command=command_in("certs", "renew_certs", needs_posix="certs"))
     for action in (issue, renew):
         action.add_argument(
             "--days",
@@ -323,12 +325,12 @@ def _add_certs(commands: Any) -> None:
 
     roll = actions.add_parser("roll-over", help="replace the authority in two steps")
     roll.add_argument("--finish", action="store_true", help="stop trusting the old authority")
-    roll.set_defaults(command=command_in("certs", "roll_over_authority"))
+    roll.set_defaults(command=command_in("certs", "roll_over_authority", needs_posix="certs"))
 
     show = actions.add_parser(
         "show", help="show the certificates in a folder, and when they expire"
     )
-    show.set_defaults(command=command_in("certs", "show_certs"))
+    show.set_defaults(command=command_in("certs", "show_certs", needs_posix="certs"))
 
     for action in (init, issue, renew, roll, show):
         action.add_argument(

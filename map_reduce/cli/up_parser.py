@@ -55,14 +55,14 @@ def add_up_and_down(commands: Any) -> None:
         help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, it "
         "has this machine's; can be repeated",
     )
-    up.set_defaults(command=command_in("up", "run_up"))
+    up.set_defaults(command=command_in("up", "run_up", needs_posix="up"))
 
     down = commands.add_parser("down", help="stop the cluster that up has set up")
     down.add_argument("names", nargs="*", metavar="HOST", help="remove only these hosts")
     down.add_argument(
         "--delete-data", action="store_true", help="also delete data, programs and certificates"
     )
-    down.set_defaults(command=command_in("up", "run_down"))
+    down.set_defaults(command=command_in("up", "run_down", needs_posix="down"))
 
     for command in (up, down):
         add_ssh_flags(command)

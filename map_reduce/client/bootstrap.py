@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
+from map_reduce.system import refuse_on_windows
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, may_know_a_cluster
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ EMBEDDED = "embedded"
 def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Session, str]:
     """Find a cluster or start a node here; also return a description for people."""
     if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
+        refuse_on_windows("running on Dask, Ray, Spark or another engine")
         from map_reduce.engines.opening import open_engine  # few scripts need it
 
         return open_engine(address)

@@ -11,6 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.pickling.working_folder import name_device
+from map_reduce.system.machine import find_mapped_file
+from map_reduce.system.processes import make_appending
 
 if TYPE_CHECKING:
     import logging
@@ -34,12 +36,7 @@ def stamp_mapping(mapping: Any, address: int, path: str) -> FileIdentity | None:
         path: the name under which it was opened. Another file can have taken that name.
     """
     if mapping not in _mappings:
-        with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as lines:
-            for line in lines:
-                start, end = (int(part, 16) for part in line.partition(b" ")[0].split(b"-"))
-                if start <= address < end:
-                    path = os.fsdecode(line.split(maxsplit=5)[-1].rstrip(b"\n"))
-                    break
+        path = find_mapped_file(address) or path
         try:
             _mappings[mapping] = stamp_file(os.path.realpath(path)) if path else None
         except OSError:
@@ -75,8 +72,6 @@ def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
 
 
 def _make_appending(handler: Any) -> None:
-    import fcntl
-
     with handler.lock or contextlib.nullcontext():
         if "w" in getattr(handler, "mode", "") and not getattr(handler, "_closed", False):
             if handler.stream is None:  # with ``delay``, its first line would empty the file
@@ -84,8 +79,7 @@ def _make_appending(handler: Any) -> None:
             handler.mode = handler.mode.replace("w", "a")
         if hasattr(handler.stream, "fileno"):
             handler.stream.flush()
-            flags = fcntl.fcntl(handler.stream, fcntl.F_GETFL)
-            fcntl.fcntl(handler.stream, fcntl.F_SETFL, flags | os.O_APPEND)
+            make_appending(handler.stream.fileno())
 
 
 @contextlib.contextmanager

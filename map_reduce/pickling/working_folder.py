@@ -14,15 +14,12 @@ as soon as that matters.
 
 from __future__ import annotations
 
-import functools
 import os
+
+from map_reduce.system import machine
 
 FolderStamp = tuple[str, int, str, str]
 """The path of a folder ("" if it was deleted), its inode, its device, and its file server or ""."""
-
-_NETWORK_FILE_SYSTEMS = frozenset(
-    ("nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "gpfs", "beegfs", "fuse.glusterfs")
-)
 
 
 def current_folder() -> str:
@@ -39,7 +36,12 @@ def stamp_folder() -> FolderStamp:
         status = os.stat(os.curdir)
     except OSError:  # this user cannot enter it
         return current_folder(), 0, "", ""
-    return current_folder(), status.st_ino, name_device(status.st_dev), _find_server(status.st_dev)
+    return (
+        current_folder(),
+        status.st_ino,
+        name_device(status.st_dev),
+        machine.find_file_server(status.st_dev),
+    )
 
 
 def enter_folder(stamp: FolderStamp) -> str:
@@ -69,33 +71,14 @@ def _is_stamped(path: str, stamp: FolderStamp) -> bool:
         return False
     _, inode, device, server = stamp
     return status.st_ino == inode and (
-        name_device(status.st_dev) == device or (_find_server(status.st_dev) == server != "")
+        name_device(status.st_dev) == device
+        or (machine.find_file_server(status.st_dev) == server != "")
     )
 
 
 def name_device(device: int) -> str:
     """Return a name for a device that no other machine uses."""
-    boot = _read_system_file("/proc/sys/kernel/random/boot_id").strip()
-    return f"{boot or os.uname().nodename} {device}"
-
-
-@functools.cache
-def _find_server(device: int) -> str:
-    """Return the source of a network file system, such as "files:/home"; "" for other devices."""
-    number = f"{os.major(device)}:{os.minor(device)}"
-    for mount in _read_system_file("/proc/self/mountinfo").split("\n"):
-        where, _, what = (part.split(" ") for part in mount.partition(" - "))
-        if where[2:3] == [number] and what[0] in _NETWORK_FILE_SYSTEMS:
-            return what[1]
-    return ""
-
-
-def _read_system_file(path: str) -> str:
-    try:
-        with open(path, "rb") as file:
-            return os.fsdecode(file.read())
-    except OSError:  # not Linux
-        return ""
+    return f"{machine.identity()} {device}"
 
 
 def as_relative_path(value: object) -> str:
@@ -103,4 +86,4 @@ def as_relative_path(value: object) -> str:
     if not isinstance(value, str | bytes | os.PathLike):
         return ""
     path = os.fsdecode(value)
-    return "" if path.startswith(("/", "<")) else path  # "<string>" names code without a file
+    return "" if os.path.isabs(path) or path.startswith(("/", "<")) else path  # as "<string>"

@@ -20,7 +20,7 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import SplitStream, open_split
 from map_reduce.readers.storage.local import OpenFile, unreadable_error
 from map_reduce.readers.text.line_endings import line_ends, lines_backwards
-from map_reduce.util.machine import processors
+from map_reduce.system.machine import processors
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile

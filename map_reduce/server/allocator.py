@@ -7,8 +7,7 @@ first. glibc returns such pages on request.
 
 from __future__ import annotations
 
-import ctypes
-import sys
+from map_reduce.system.machine import trim_heap
 
 TRIM_INTERVAL_S = 30.0
 
@@ -17,12 +16,11 @@ class Allocator:
     """The C library's allocator of this process. Does nothing unless the library is glibc."""
 
     def __init__(self) -> None:
-        library = ctypes.CDLL(None) if sys.platform == "linux" else None
-        self._trim = getattr(library, "malloc_trim", None)
+        self._trim = trim_heap
         self._next_s = 0.0
 
     def trim_if_due(self, now_s: float) -> None:
         """Return unused memory if it is time to do so again; takes milliseconds."""
-        if self._trim is not None and now_s >= self._next_s:
+        if now_s >= self._next_s:
             self._next_s = now_s + TRIM_INTERVAL_S
-            self._trim(0)
+            self._trim()

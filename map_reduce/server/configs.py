@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTER_S, SILENT_AFTER_S
-from map_reduce.util import machine
+from map_reduce.system import machine
 
 REQUEST_TIMEOUT = 0.5
 """Longest time of a control request in seconds (``MR_REQUEST_TIMEOUT``)."""

@@ -14,7 +14,7 @@ from map_reduce.messages.history import PastJob
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.status_file import current_command
 from map_reduce.server.worker_pool import NodeWorkers
-from map_reduce.util.machine import find_gpus
+from map_reduce.system.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
 

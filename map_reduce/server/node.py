@@ -76,12 +76,12 @@ from map_reduce.server.loop_handlers import with_loops
 from map_reduce.server.parts import NodeBase, build_parts
 from map_reduce.server.stores import resolve_data_folder
 from map_reduce.server.worker_pool import NodeWorkers
+from map_reduce.system.machine_load import LoadMeter
 from map_reduce.transport import Transport
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import LoadAllowance
 from map_reduce.transport.peers import perform
 from map_reduce.transport.threads import LoopTask, PeriodicThread
-from map_reduce.util.machine_load import LoadMeter
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``parts.py``
     from map_reduce.jobs.master.long_poll import LongPolls

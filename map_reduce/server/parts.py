@@ -64,13 +64,13 @@ from map_reduce.server.stores import (
     open_restored_jobs,
 )
 from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers, open_pool, start_workers_early
+from map_reduce.system.machine import find_gpus
 from map_reduce.transport import Handler, Transport
 from map_reduce.transport.batching import BatchSender
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import LoadAllowance
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import PeriodicThread
-from map_reduce.util.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``

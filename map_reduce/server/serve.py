@@ -22,10 +22,10 @@ from map_reduce.server.hostnames import AUTO, await_name, expand_seeds, own_host
 from map_reduce.server.log_tail import WarningBuffer
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
+from map_reduce.system.machine import memory_bytes
+from map_reduce.system.processes.posix import raise_open_files_limit, signal_on_close
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.descriptors import raise_open_files_limit, signal_on_close
-from map_reduce.util.machine import memory_bytes
 
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer

@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.system import refuse_on_windows
+from map_reduce.system.machine import find_gpus
 from map_reduce.util.data_folder import make_private
-from map_reduce.util.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
 from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
 from map_reduce.workers.launch import LaunchSettings
@@ -134,6 +135,10 @@ def _launch_settings(
         # Workers read the files in these folders.
         read = (scratch.folder("fetched"), config.data_folder or scratch.folder("blocks"))
         user.share((scratch.path, workers), read)
+    if config.worker_file_mb_max != DEFAULT_LIMITS.file_mb_max:
+        refuse_on_windows("worker_file_mb_max (MR_WORKER_FILE_MB_MAX)")
+    if config.worker_open_files_max != DEFAULT_LIMITS.open_files_max:
+        refuse_on_windows("worker_open_files_max (MR_WORKER_OPEN_FILES_MAX)")
     open_files_max = config.worker_open_files_max
     if alone and open_files_max == DEFAULT_LIMITS.open_files_max:
         open_files_max = 0

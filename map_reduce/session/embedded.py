@@ -14,8 +14,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from map_reduce.system.processes import HAS_FORK_SERVER
 from map_reduce.workers.interpreter import (
-    HAS_FORK_SERVER,
     PrestartedInterpreter,
     inherited_state,
     worker_environment,

@@ -54,6 +54,7 @@ from map_reduce.shipping.used_names import (
     iter_scopes,
     string_constants,
 )
+from map_reduce.system import signals
 from map_reduce.util.bytecode import NameUse, find_imports, has_calls, inner_code
 
 _PROCESS_MODULES = frozenset(
@@ -92,7 +93,7 @@ _MUTATING_METHODS = frozenset(
 )
 _CONTAINERS = (list, dict, set)
 
-_SIGNALS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
+_SIGNALS = signals.available("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGUSR1", "SIGUSR2")
 """Signals that functions can send to their own process, to limit their time."""
 
 _CONSTANTS = ("None", "True", "False", "Ellipsis", "NotImplemented", "IOError", "EnvironmentError")

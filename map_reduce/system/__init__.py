@@ -12,6 +12,15 @@ IS_MACOS = sys.platform == "darwin"
 IS_WINDOWS = sys.platform == "win32"
 NAME = "Windows" if IS_WINDOWS else "macOS" if IS_MACOS else "Linux" if IS_LINUX else sys.platform
 
+_WITHOUT_LINUX = (
+    f"on {NAME}, each worker is a new interpreter, so many small jobs take longer than on Linux",
+    f"on {NAME}, a limit of memory is checked several times a second, so one call of native code "
+    "can exceed it; no worker is ended before the machine runs out of memory",
+)
+_ON_WINDOWS = ("on Windows, nothing limits the size and number of the files that workers write",)
+LIMITATIONS = () if IS_LINUX else (*_WITHOUT_LINUX, *_ON_WINDOWS * IS_WINDOWS)
+"""What workers do less well here than on Linux, for ``map-reduce doctor``."""
+
 
 def refuse_on_windows(feature: str) -> None:
     """Raise on Windows that ``feature``, such as "a cluster", is not available there."""

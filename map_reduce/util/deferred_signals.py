@@ -14,7 +14,9 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGALRM, signal.SIGHUP)
+from map_reduce.system import signals
+
+SIGNALS = signals.available("SIGINT", "SIGTERM", "SIGALRM", "SIGHUP", "SIGBREAK")
 """Signals by which scripts are ended or interrupted."""
 
 SignalHandler = Callable[[int, FrameType | None], object]

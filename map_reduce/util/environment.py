@@ -17,8 +17,9 @@ from __future__ import annotations
 import functools
 import os
 import sys
-import time
 from collections.abc import Mapping, Sequence
+
+from map_reduce.system import processes
 
 PACKAGE_FOLDER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 """The folder of this library, with a separator at its end."""
@@ -153,7 +154,7 @@ def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
         elif os.environ.get(name) != value:
             os.environ[name] = value
     _apply_share()
-    time.tzset()
+    processes.apply_time_zone()
 
 
 def set_worker_share(threads: int, gpus: Sequence[str] = ()) -> None:
@@ -185,13 +186,4 @@ def _remove_thread_limits() -> None:
             del os.environ[name]
 
 
-@functools.cache
-def _read_initial_environment() -> Mapping[str, str]:
-    """Return the environment at the start of this process; if it is unknown, the present one."""
-    try:
-        with open("/proc/self/environ", "rb") as file:
-            entries = os.fsdecode(file.read()).split("\0")
-    except OSError:
-        return dict(os.environ)
-    pairs = (entry.partition("=") for entry in entries if entry)
-    return {name: value for name, _, value in pairs}
+_read_initial_environment = functools.cache(processes.initial_environment)

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import gc
 import itertools
-import os
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
+
+from map_reduce.system import processes
 
 MANY_OBJECTS = 10_000
 """Fewer are searched in less than a millisecond."""
@@ -66,7 +67,7 @@ def get_thread_frame(thread: int) -> FrameType | None:
                 gc.enable()
 
 
-os.register_at_fork(  # so that no child begins with a lock that nobody releases
+processes.at_fork(  # so that no child begins with a lock that nobody releases
     before=_frames_lock.acquire,
     after_in_parent=_frames_lock.release,
     after_in_child=_frames_lock.release,

@@ -24,6 +24,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.system import processes
+
 if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes
 
@@ -69,9 +71,7 @@ class OutputMarker:
 
     def open_stdout(self, folder: Path, *, through_pipes: bool = False) -> None:
         """Send standard output to its own file, which the node creates for the first attempt."""
-        path = stdout_path(folder)
-        self._stdout = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
-        path.unlink()
+        self._stdout = processes.open_output(stdout_path(folder))
         os.dup2(self._stdout, 1)
         if through_pipes:
             from map_reduce.workers import stream_pipes
@@ -156,6 +156,8 @@ def _text_stream(descriptor: int, name: str, marker: OutputMarker) -> Any:
     file = _MarkingFile(descriptor, marker)
     file.name = name
     errors = _ESCAPE if descriptor == 1 else "backslashreplace"
-    stream: Any = io.TextIOWrapper(io.BufferedWriter(file), "utf-8", errors, line_buffering=True)
+    stream: Any = io.TextIOWrapper(
+        io.BufferedWriter(file), "utf-8", errors, "\n", line_buffering=True
+    )
     stream.mode = "w"
     return stream

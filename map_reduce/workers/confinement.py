@@ -11,15 +11,14 @@ using up what all need.
   only its connection to the node and its lifeline, whatever files its node has open.
 - **Limits** of the kernel, which user code cannot raise: the number of open files, the length of
   written files, and no core dumps (they would contain the functions' data). The pool enforces
-  time limits and kills processes that exceed them.
+  time limits and kills processes that exceed them. Windows has no limits for files.
 """
 
 from __future__ import annotations
 
-import resource
 from typing import NamedTuple
 
-from map_reduce.util.descriptors import raise_open_files_limit
+from map_reduce.system import processes
 
 
 class Limits(NamedTuple):
@@ -37,12 +36,6 @@ DEFAULT_LIMITS = Limits()
 
 def confine(limits: Limits) -> None:
     """Apply the limits to this worker process. Lower limits of the system stay."""
-    bounds = [(resource.RLIMIT_CORE, 0), (resource.RLIMIT_FSIZE, limits.file_mb_max << 20)]
-    if limits.open_files_max:
-        bounds.append((resource.RLIMIT_NOFILE, limits.open_files_max))
-    else:
-        raise_open_files_limit(DEFAULT_LIMITS.open_files_max)
-    for kind, most in bounds:
-        _, hard = resource.getrlimit(kind)
-        bound = most if hard == resource.RLIM_INFINITY else min(most, hard)
-        resource.setrlimit(kind, (bound, bound))
+    if not limits.open_files_max:
+        processes.raise_open_files_limit(DEFAULT_LIMITS.open_files_max)
+    processes.limit_resources(limits.file_mb_max << 20, limits.open_files_max)

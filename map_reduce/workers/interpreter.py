@@ -14,17 +14,11 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from map_reduce.system import processes
 from map_reduce.util.environment import import_path, looks_secret
 from map_reduce.workers.process import until_hangup
-
-if TYPE_CHECKING:
-    from subprocess import Popen
-
-HAS_FORK_SERVER = sys.platform.startswith("linux")
-"""On other systems, a fork of a process that has not executed another program is not reliable: on
-macOS, system libraries start threads of their own."""
 
 END_WAIT_S = 5.0
 
@@ -52,20 +46,7 @@ def inherited_state() -> tuple[object, ...]:
     # Use the dict inside os.environ if it is the standard library's: os.environ itself would decode
     # every name and value.
     variables = dict(getattr(os.environ, "_data", os.environ))
-    return variables, [*sys.path], folder, _umask()
-
-
-def _umask() -> bytes:
-    """The umask of this process. os.umask would have to change it for all threads to read it."""
-    try:
-        status = os.open("/proc/self/status", os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            _, _, after = os.read(status, 4096).partition(b"\nUmask:")
-        finally:
-            os.close(status)
-    except OSError:
-        return b""  # not Linux
-    return after.partition(b"\n")[0]
+    return variables, [*sys.path], folder, processes.read_umask()
 
 
 def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[str, str]:
@@ -87,38 +68,9 @@ def worker_environment(
     }
 
 
-def start_interpreter(
-    module: str,
-    descriptors: tuple[int, ...],
-    output: Any,
-    environment: Mapping[str, str],
-    arguments: tuple[str, ...] = (),
-    as_user: Mapping[str, Any] = {},
-) -> Popen[bytes]:
-    """Run ``main()`` of a module of ``child/`` in its own session, with the descriptors
-    ``descriptors``. Its output and errors go to a file.
-
-    Raises:
-        OSError: the interpreter cannot be started.
-    """
-    import subprocess  # late: a client of a cluster starts no interpreter
-
-    return subprocess.Popen(
-        [
-            sys.executable,
-            "-c",
-            _BOOT.replace("{module}", module),
-            *map(str, descriptors),
-            *arguments,
-        ],
-        stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=output,
-        pass_fds=descriptors,
-        env=environment,
-        start_new_session=True,
-        **as_user,
-    )
+def boot_arguments(module: str) -> list[str]:
+    """The arguments with which Python runs ``main()`` of a module of ``child/``."""
+    return ["-c", _BOOT.replace("{module}", module)]
 
 
 def _open_unnamed_file() -> int:
@@ -151,6 +103,8 @@ class PrestartedInterpreter:
         environment: Mapping[str, str],
         as_user: Mapping[str, Any] = {},
     ) -> None:
+        from map_reduce.system.processes.posix import start_in_session
+
         self.origin = origin
         self.last_message = b""  # its last message that was read
         self._started_with = environment, as_user
@@ -165,8 +119,8 @@ class PrestartedInterpreter:
             child_ends.callback(os.close, lifeline)
             undo.callback(os.close, ours)
             ends = child_end.fileno(), lifeline
-            self.process = start_interpreter(
-                "forkserver", ends, self.errors, environment, as_user=as_user
+            self.process = start_in_session(
+                boot_arguments("forkserver"), ends, self.errors, environment, as_user
             )
             self._undo = undo.pop_all()
 

@@ -35,7 +35,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple, Protocol
 
-from map_reduce.util.machine import CgroupMemory, read_process_memory
+from map_reduce.system.machine import CgroupMemory, oom_score_of_workers, read_process_memory
 
 ALL_FILL_BYTES_PER_S, FEW_FILL_BYTES_PER_S = 16 << 30, 4 << 30
 """Twice as much as workers can fill in a second, on all processors of a large machine and on one or
@@ -65,10 +65,6 @@ CHECK_S_MIN, CHECK_S_MAX = 0.001, 0.5
 
 FREED_WITHIN_S = 1.0
 """The others stay stopped for so long at most, until the memory of an ended worker is free."""
-
-OOM_SCORE_MORE, OOM_SCORE_MAX = 500, 1000
-"""Without memory, the kernel ends the process with the highest score. Workers get so much more than
-their node, which may have been started with a score of its own."""
 
 
 class GuardedWorker(Protocol):
@@ -206,15 +202,6 @@ class OomGuard:
         for pid in by_pid.keys() - self._stopped:
             by_pid[pid].signal(signal.SIGSTOP)
         self._stopped |= by_pid.keys()
-
-
-def oom_score_of_workers() -> int:
-    """The score of the workers that this process starts. Raises OSError if there are none."""
-    file = os.open("/proc/self/oom_score_adj", os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        return min(OOM_SCORE_MAX, int(os.read(file, 16)) + OOM_SCORE_MORE)
-    finally:
-        os.close(file)
 
 
 class LargestWorker(NamedTuple):

@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import select
-import signal
 import socket
 import time
 from collections.abc import Iterator
 from typing import Protocol
 
+from map_reduce.system import processes
+
 _READ_BYTES = 1 << 16
-
-
-def signal_group(leader: int, number: int = signal.SIGKILL) -> None:
-    """Signal the group of a process that has not been reaped."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # only zombies are left
-        os.killpg(leader, number)
 
 
 def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
@@ -29,12 +21,18 @@ def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
         TimeoutError: the other end is still open after this time.
     """
     deadline_s = time.monotonic() + within_s
-    poller = select.poll()
-    poller.register(sock, select.POLLIN)
+    was_reset = False
+    poller = processes.new_poller()
+    poller.register(sock, processes.READABLE)
     while (left_s := deadline_s - time.monotonic()) > 0 and poller.poll(1000 * left_s):
         try:
             data = sock.recv(_READ_BYTES)
-        except (BlockingIOError, ConnectionResetError):  # its last messages follow a reset
+        except BlockingIOError:
+            continue
+        except ConnectionError:
+            if was_reset:
+                return
+            was_reset = True  # on Linux, its last messages follow a reset
             continue
         if not data:
             return
@@ -52,6 +50,10 @@ class SpawnedProcess(Protocol):
     @property
     def pid(self) -> int:
         """The process id; 0 if it has none yet."""
+
+    @property
+    def awaits_packages(self) -> bool:
+        """Whether it will be ready only when packages are imported."""
 
     def note_ready(self) -> None:
         """Note that the process has reported that it is ready."""

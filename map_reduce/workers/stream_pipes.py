@@ -15,13 +15,14 @@ import sys
 from pathlib import Path
 
 from map_reduce.pickling import STREAM_PATHS, buffers
+from map_reduce.system import IS_LINUX
 
 CHUNK_BYTES = 1 << 20
 
 
 def are_needed(functions: bytes | Path) -> bool:
     """Whether the pickled functions of a job, or the file with them, name a stream by its path."""
-    if sys.platform != "linux":
+    if not IS_LINUX:
         return False
     if not isinstance(functions, Path):
         return any(path.encode() in functions for path in STREAM_PATHS)

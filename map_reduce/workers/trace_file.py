@@ -15,6 +15,8 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from map_reduce.system import processes
+
 _HALF_BYTES = 2048
 _TEXT_BYTES_MAX = _HALF_BYTES - 2
 _FILE_BYTES = 1 + 2 * _HALF_BYTES
@@ -27,7 +29,7 @@ class TraceEntry(NamedTuple):
 
     phase: str  # "map", or "reduce" for a key
     position: int
-    begun_s: float  # by the machine's monotonic clock
+    begun_s: float  # by ``awake_s``
     where: str  # for example "line 17 of /data/a.txt"
     record: str  # its shortened repr; "" if there is none (yet)
 
@@ -51,7 +53,7 @@ class TraceWriter:
     """Writes the trace file, in the worker process."""
 
     def __init__(self, path: Path) -> None:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.ftruncate(descriptor, _FILE_BYTES)
             self._pages = mmap.mmap(descriptor, _FILE_BYTES)
@@ -76,7 +78,7 @@ def read_trace(path: Path) -> str:
     """The last complete text in the file; "" if there is no text or no file."""
     try:
         # User code may have replaced the file, for example by a link or a pipe.
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = processes.open_untrusted(path)
     except OSError:
         return ""  # the attempt died before it created the file, or was not traced
     try:

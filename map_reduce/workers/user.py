@@ -14,11 +14,12 @@ The group should contain only this user: other members could also read blocks.
 from __future__ import annotations
 
 import os
-import pwd
 import stat
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
+
+from map_reduce.system import refuse_on_windows
 
 
 class WorkerUser(NamedTuple):
@@ -38,7 +39,10 @@ class WorkerUser(NamedTuple):
         """
         if not name:
             return None
-        from map_reduce.errors import ConfigError  # late: few nodes have such a user
+        refuse_on_windows("worker_user (MR_WORKER_USER)")
+        import pwd  # late: few nodes have such a user
+
+        from map_reduce.errors import ConfigError
 
         try:
             entry = pwd.getpwnam(name)

@@ -12,7 +12,6 @@ import atexit
 import inspect
 import itertools
 import logging
-import os
 import sys
 import threading
 import traceback
@@ -32,6 +31,7 @@ from map_reduce.execution.error_text import (
 )
 from map_reduce.execution.faults import classify
 from map_reduce.pickling import PROCESS
+from map_reduce.system import processes
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.record_clock import task_setup
 from map_reduce.workers.frames import (
@@ -304,5 +304,5 @@ def _leave_to_parent() -> None:
     PROCESS.tell_node = lambda message: None
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+processes.at_fork(after_in_child=_leave_to_parent)
 atexit.register(clean_up)

@@ -33,7 +33,7 @@ from map_reduce.execution.shuffle.memory import (
 from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
-from map_reduce.util.machine import is_machine_low_on_memory
+from map_reduce.system.machine import is_machine_low_on_memory
 from map_reduce.util.native import bytes_of_tables
 
 pytestmark = pytest.mark.long
@@ -453,7 +453,7 @@ def test_a_process_that_has_grown_spills_if_the_machine_is_short_of_memory():
 def test_the_available_memory_of_the_machine_is_read(tmp_path, monkeypatch, available, short):
     file = tmp_path / "meminfo"
     file.write_text(f"MemTotal:    10000 kB\nMemFree:  1 kB\nMemAvailable: {available} kB\n")
-    monkeypatch.setattr("map_reduce.util.machine.MEMINFO", file)
+    monkeypatch.setattr("map_reduce.system.machine.MEMINFO", file)
     assert is_machine_low_on_memory() is short
     file.unlink()
     assert not is_machine_low_on_memory()

@@ -11,8 +11,8 @@ import sys
 
 import pytest
 
+from map_reduce.system.processes import HAS_FORK_SERVER
 from map_reduce.util.native import compiled
-from map_reduce.workers.interpreter import HAS_FORK_SERVER
 
 pytestmark = pytest.mark.long
 

@@ -33,6 +33,7 @@ TEXTS = sorted(
 
 LAYERS = [
     {"_version", "errors"},
+    {"system"},
     {"util"},
     {"calls", "messages", "writers", "files", "reducers"},
     {"counters"},

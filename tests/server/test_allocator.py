@@ -42,7 +42,7 @@ def test_pages_between_live_objects_are_given_back():
 
 def test_it_is_done_no_more_often_than_it_should():
     allocator, calls = Allocator(), []
-    allocator._trim = calls.append
+    allocator._trim = lambda: calls.append(0)
     for now_s in (5.0, 5.0 + TRIM_INTERVAL_S / 2, 5.0 + TRIM_INTERVAL_S, 6.0 + TRIM_INTERVAL_S):
         allocator.trim_if_due(now_s)
     assert calls == [0, 0]

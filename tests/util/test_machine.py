@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.util import machine
-from map_reduce.util.machine import CgroupMemory, MemoryHeadroom, memory_bytes, processors
+from map_reduce.system import machine
+from map_reduce.system.machine import CgroupMemory, MemoryHeadroom, memory_bytes, processors
 
 MIB = 1 << 20
 

@@ -30,5 +30,5 @@ def gate(tmp_path: Path) -> Gate:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SlotClock:
-    monkeypatch.setattr(slot, "time", made := SlotClock())
+    monkeypatch.setattr(slot, "awake_s", (made := SlotClock()).monotonic)
     return made

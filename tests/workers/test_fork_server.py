@@ -37,8 +37,8 @@ from worker_orders import (
     workers_of,
 )
 
-from map_reduce.util.machine import CgroupMemory, MemoryHeadroom, read_process_memory
-from map_reduce.workers import interpreter
+from map_reduce.system import processes
+from map_reduce.system.machine import CgroupMemory, MemoryHeadroom, read_process_memory
 from map_reduce.workers.child.forkserver import _ForkedChild
 from map_reduce.workers.pool import forkserver_client, handle, idle, spawner
 from map_reduce.workers.pool import slot as pool_slot
@@ -46,7 +46,7 @@ from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system"),
+    pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system"),
 ]
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.util.machine import CgroupMemory, MemoryHeadroom
+from map_reduce.system.machine import CgroupMemory, MemoryHeadroom
 from map_reduce.workers.oom_guard import (
     LargestWorker,
     OomGuard,

@@ -31,7 +31,7 @@ from worker_orders import (
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, ownership, process_settings, process_state
 from map_reduce.shipping.bundle import _prepend_bundle
-from map_reduce.workers import interpreter
+from map_reduce.system import processes
 from map_reduce.workers.frames import Imported
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.launch import LaunchSettings
@@ -39,7 +39,7 @@ from map_reduce.workers.pool import forkserver_client, spawner
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system"),
+    pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system"),
 ]
 
 

@@ -10,7 +10,12 @@ from map_reduce.errors import (
 )
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Session, connect_to_location
+from map_reduce.system import IS_WINDOWS
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
+
+HOW_TO_START = (
+    "Windows can have none, but WSL can" if IS_WINDOWS else "start one with: map-reduce cluster"
+)
 
 
 def open_cluster(
@@ -26,7 +31,7 @@ def open_cluster(
     """
     discovered = find_cluster(address)
     if discovered is None:
-        raise NoNodeError("no cluster is known here; start one with: map-reduce cluster")
+        raise NoNodeError(f"no cluster is known here; {HOW_TO_START}")
     try:
         return connect_to_location(discovered, address, certs, silent_s_max=silent_s_max)
     except NoNodeError as error:

@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import signal
-import subprocess
 import time
 from pathlib import Path
 
@@ -26,6 +25,7 @@ from map_reduce.server.discovery import (
     remove_cluster_file,
 )
 from map_reduce.session.cluster import Session
+from map_reduce.system.machine import read_command_line
 from map_reduce.util.user_folders import cluster_file_path
 
 STOP_S_MAX = 30.0
@@ -105,15 +105,7 @@ def _stop_by_signal(address: str | None) -> int:
 
 def _is_cluster_command(pid: int) -> bool:
     """Whether a process runs ``map-reduce cluster``: another one can have got its number."""
-    if os.path.exists("/proc/self/cmdline"):
-        try:
-            command = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ")
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
-            return False
-    else:
-        listing = ["ps", "-ww", "-o", "args=", "-p", str(pid)]
-        command = subprocess.run(listing, capture_output=True).stdout
-    return re.search(rb"map[-_]reduce\S* cluster\b", command) is not None
+    return re.search(r"map[-_]reduce\S* cluster\b", read_command_line(pid)) is not None
 
 
 def send_admin_request(session: Session, member: Member, message: Message, command: str) -> None:

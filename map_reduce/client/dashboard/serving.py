@@ -6,7 +6,6 @@ import contextlib
 import os
 import sys
 import tempfile
-import threading
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from html import escape
@@ -21,6 +20,7 @@ from map_reduce.client.formatting import format_cluster
 from map_reduce.errors import NoNodeError
 from map_reduce.server.status_file import current_command
 from map_reduce.session.cluster import Session
+from map_reduce.system import IS_LINUX, signals
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, state_folder
 
 DRAIN_S_MAX = 2.5
@@ -74,7 +74,7 @@ def serve(
         sys.stdout.flush()
         if browser and has_screen():
             cleanup.enter_context(open_in_browser(server.link()))
-        threading.Event().wait()
+        signals.Event().wait()
     return 0
 
 
@@ -83,7 +83,7 @@ def has_screen() -> bool:
     if not sys.stdout.isatty():
         return False
     screens = ("DISPLAY", "WAYLAND_DISPLAY")
-    return sys.platform == "darwin" or any(os.environ.get(name) for name in screens)
+    return not IS_LINUX or any(os.environ.get(name) for name in screens)
 
 
 @contextlib.contextmanager

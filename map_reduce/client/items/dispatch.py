@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import sys
 import threading
 import time
@@ -42,6 +41,7 @@ from map_reduce.job import Job
 from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.messages.tally import BadRecord
 from map_reduce.session.cluster import Session
+from map_reduce.system import processes
 
 BATCHES_PER_SLOT = 2
 """One runs, and one waits for the slot."""
@@ -380,7 +380,7 @@ def _finish_at_exit() -> None:
 
 
 _DISPATCHERS: weakref.WeakSet[CallDispatcher] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_DISPATCHERS.clear)
+processes.at_fork(after_in_child=_DISPATCHERS.clear)
 
 # As the standard pools do: a handler of atexit would come too late to start threads.
 with contextlib.suppress(RuntimeError):  # the interpreter is exiting already

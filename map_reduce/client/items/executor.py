@@ -35,6 +35,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
+from map_reduce.system import signals
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -93,6 +94,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         """
         self._dispatcher.check_open()
         future: Future[T] = Future()
+        signals.make_interruptible(future)
         try:
             call, needs = self._packer.pack((fn, args, kwargs))
         except MapReduceError as error:

@@ -21,6 +21,7 @@ from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import InputTypeError
 from map_reduce.job import Job
 from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.system import signals
 
 WAITING_BYTES_MAX = 256 << 20
 """No items are added while results of this size wait for a slow one before them."""
@@ -121,7 +122,7 @@ class MapLoop:
 
     def _advance(self) -> list[ItemOutcomes]:
         """Add items, and wait for outcomes."""
-        run, timeout_s = self._run, BAR_S if self._bar.is_shown else None
+        run, timeout_s = self._run, BAR_S if self._bar.is_shown else signals.TURN_S
         while self._has_more and self._has_room():
             if (read_s := self._add_batch()) > BATCH_S_MIN and self._has_room():
                 timeout_s = min(read_s, BAR_S)  # the results need not wait for a slow input

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
 from map_reduce.shipping.items import unpickle
+from map_reduce.system import signals
 
 
 class WorkerTraceback(Exception):
@@ -84,7 +84,7 @@ class MapRecipient:
 
     def __init__(self) -> None:
         self.count = 0
-        self._changed = threading.Condition()
+        self._changed = signals.Condition()
         self._outcomes: dict[int, Sequence[CallOutcome | BaseException]] = {}
         self._is_left = False
 

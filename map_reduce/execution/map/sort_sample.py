@@ -20,7 +20,6 @@ sort is stable, and its keys come before those of later tasks.
 
 from __future__ import annotations
 
-import signal
 import threading
 import time
 from bisect import bisect_left
@@ -39,6 +38,7 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import UnsortableKeys, compare_with_itself
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages.work import BOUNDS_BYTES_MAX, Sampled
+from map_reduce.system import signals
 from map_reduce.util.ordering import IncomparableError, in_order
 
 SAMPLE_S_MAX = 1.0
@@ -126,13 +126,8 @@ def _time_limit(limit_s: float) -> Iterator[_TimeLimit]:
     if threading.current_thread() is not threading.main_thread():
         yield limit
         return
-    before = signal.signal(signal.SIGALRM, limit)
-    signal.setitimer(signal.ITIMER_REAL, limit_s)
-    try:
+    with signals.alarm(limit_s, limit):
         yield limit
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
 
 
 def _map_sample(

@@ -1,9 +1,9 @@
 """Decides when a task spills to disk, by the memory of its process.
 
 Measuring Python objects one by one would be too slow: a list of a million numbers can be 8 MB or
-40. But the kernel knows the memory of the whole process (``/proc/self/statm``), and reading that is
-quick. So code that fills memory reads it regularly. Without such a file, allocated objects are
-counted. Mapped files, such as the large arrays of the functions, are shared and do not count.
+40. But the kernel knows the memory of the whole process, and asking for that is
+quick. So code that fills memory reads it regularly. Mapped files, such as the large arrays of the
+functions, are shared and do not count.
 
 Freed memory does not all go back to the system: gaps between remaining objects are only reused for
 new ones, and user code can hold much memory itself. A process that is over its limit even after it
@@ -20,16 +20,15 @@ Work that gains nothing from more memory asks for a lower limit (``limit_growth`
 from __future__ import annotations
 
 import functools
-import os
 import sys
 from collections.abc import Callable
 from typing import Protocol
 
-from map_reduce.util.machine import (
-    STATM,
+from map_reduce.system.machine import (
+    find_memory_probe,
     is_machine_low_on_memory,
     memory_bytes,
-    read_private_pages,
+    trim_heap,
 )
 from map_reduce.util.native import bytes_of_tables
 
@@ -222,10 +221,9 @@ def memory_of_machine() -> int:
 @functools.cache
 def choose_memory_probe() -> Callable[[], int]:
     """A function that returns how many bytes of memory this process uses."""
-    if not os.path.exists(STATM):
-        return lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
-    page = os.sysconf("SC_PAGE_SIZE")
-    return lambda: read_private_pages() * page
+    return find_memory_probe() or (
+        lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
+    )
 
 
 @functools.cache
@@ -234,21 +232,3 @@ def _measure_once(measure: Callable[[], int]) -> int:
     and a limit that follows from it would rise with each task."""
     trim_heap()
     return measure()
-
-
-@functools.cache
-def _load_malloc_trim() -> Callable[[int], int] | None:
-    """The function ``malloc_trim`` of glibc, or None."""
-    import ctypes  # late: few attempts need it
-
-    try:
-        return ctypes.CDLL(None).malloc_trim
-    except (OSError, AttributeError):
-        return None
-
-
-def trim_heap() -> None:
-    """Return freed memory to the system, also from the middle of the heap."""
-    trim = _load_malloc_trim()
-    if trim is not None:
-        trim(0)

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from map_reduce.system import signals
+
 
 class ChangeListeners:
     """Listeners by name; :meth:`note` calls them. Safe to use from many threads."""
@@ -40,7 +42,7 @@ class ChangeListeners:
     @contextmanager
     def hearing(self, name: str) -> Iterator[threading.Event]:
         """Yield an event that each change of ``name`` sets during the ``with`` block."""
-        event = threading.Event()
+        event = signals.Event()
         self.listen(name, event.set)
         try:
             yield event

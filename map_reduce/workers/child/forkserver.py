@@ -24,15 +24,17 @@ from typing import NoReturn
 
 import msgspec
 
+from map_reduce.system.machine import CgroupMemory, processor_share, read_process_memory
+from map_reduce.system.processes.posix import die_with, signal_group
 from map_reduce.util.environment import set_variables, set_worker_share
-from map_reduce.util.machine import CgroupMemory, processor_share, read_process_memory
 from map_reduce.workers.child.preload import (
+    end_threads,
     import_optional_parts,
     is_fork_safe,
     preload_modules,
     reseed_generators,
 )
-from map_reduce.workers.child.worker import LaunchOptions, die_with, run_worker
+from map_reduce.workers.child.worker import LaunchOptions, run_worker
 from map_reduce.workers.exit_status import EXIT_HAS_THREADS, EXIT_START_FAILED
 from map_reduce.workers.forkserver_protocol import (
     DESCRIPTORS_PER_FORK,
@@ -45,7 +47,6 @@ from map_reduce.workers.forkserver_protocol import (
     SERVING,
 )
 from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
-from map_reduce.workers.process import signal_group
 
 SMALL_SCRIPT_FORKS = 2
 """A script with one small job needs one worker, and another one is started ahead."""
@@ -226,7 +227,9 @@ class ForkServerLoop:
                 inherited.close()
             if self._has_packages:
                 reseed_generators()
-            run_worker(connection, lifeline, self._options, self._preloaded_bytes)
+            os.set_inheritable(connection, False)
+            die_with(lifeline)
+            run_worker(socket.socket(fileno=connection), self._options, self._preloaded_bytes)
         except BaseException:  # noqa: BLE001  it must not continue as the fork server
             sys.excepthook(*sys.exc_info())
         finally:
@@ -279,6 +282,7 @@ def main() -> None:
         set_worker_share(processor_share(options.limits.slots))  # they read it on import
         set_variables(msgspec.json.decode(variables), whole=False)
         preloaded_bytes = preload_modules(packages.split())
+        end_threads()
         _exit_unless_fork_safe()
     ForkServerLoop(
         sock, lifeline, options, has_packages=bool(packages), preloaded_bytes=preloaded_bytes

@@ -10,11 +10,10 @@ process with values of ``per_worker`` functions, which can own any number of the
 from __future__ import annotations
 
 import os
-import signal
 import threading
-from pathlib import Path
 
 from map_reduce.pickling import PROCESS
+from map_reduce.system import processes, signals
 
 FILES_MAX = 100
 """How many files tasks can leave open in a process."""
@@ -33,7 +32,7 @@ class Leftovers:
     """The reason, if the job itself wants this process to be replaced after the present task."""
 
     def __init__(self) -> None:
-        self._streams = [file_identity(descriptor) for descriptor in range(3)]
+        self._streams = [_file_identity(descriptor) for descriptor in range(3)]
         self._descriptor = _lowest_free_descriptor()
 
     def reason_to_recycle(self, concurrency: int = 0) -> str:
@@ -42,10 +41,10 @@ class Leftovers:
         Args:
             concurrency: of the task's calls. Each can keep a thread and a connection.
         """
-        signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
+        signals.cancel_alarm()  # otherwise an alarm would go off in the next task
         if self.demanded:
             return self.demanded
-        if [file_identity(descriptor) for descriptor in range(3)] != self._streams:
+        if [_file_identity(descriptor) for descriptor in range(3)] != self._streams:
             return "standard input, output or error was closed or replaced"
         if PROCESS.holds_values:
             return ""
@@ -53,20 +52,9 @@ class Leftovers:
             return f"more than {FILES_MAX} files were left open"
         if threading.active_count() > THREADS_MAX + concurrency:
             return f"more than {THREADS_MAX} threads are still running"
-        if _count_children() > CHILDREN_MAX:
+        if processes.count_children() > CHILDREN_MAX:
             return f"more than {CHILDREN_MAX} child processes are still running"
         return ""
-
-
-def _count_children() -> int:
-    """The number of child processes, including ended ones that the code that started them has not
-    waited for. 0 if the system does not tell."""
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-    except (ChildProcessError, AttributeError):  # none, as in most cases; or macOS
-        return 0
-    lists = Path("/proc/self/task").glob("*/children")  # the children that each thread has started
-    return sum(len(children.read_text().split()) for children in lists)
 
 
 def _lowest_free_descriptor() -> int:
@@ -78,7 +66,7 @@ def _lowest_free_descriptor() -> int:
     return probe
 
 
-def file_identity(descriptor: int) -> tuple[int, int] | None:
+def _file_identity(descriptor: int) -> tuple[int, int] | None:
     """The device and inode of the file, or None if the descriptor is closed."""
     try:
         status = os.fstat(descriptor)

@@ -31,8 +31,7 @@ _generators: list[Any] = []
 
 
 def preload_modules(names: Sequence[str]) -> int:
-    """Import these modules, as far as possible, and let their threads end. Returns how many bytes
-    of memory they take."""
+    """Import these modules, as far as possible. Returns how many bytes of memory they take."""
     import random  # late: most fork servers import no packages
 
     measure = choose_memory_probe()
@@ -53,10 +52,14 @@ def preload_modules(names: Sequence[str]) -> int:
                 continue
     finally:
         random.Random.seed = seed  # type: ignore[method-assign]
+    return max(0, measure() - before_bytes)
+
+
+def end_threads() -> None:
+    """Fork once, so that numeric libraries end their threads."""
     if not (pid := os.fork()):
         os._exit(0)
     os.waitpid(pid, 0)
-    return max(0, measure() - before_bytes)
 
 
 def import_optional_parts() -> None:

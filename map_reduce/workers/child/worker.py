@@ -3,8 +3,8 @@
 It has two threads. The main thread runs user code, as in a script. The watcher reads the node's
 socket and reports the progress of the running attempt. When the node ends, the kernel closes the
 socket, and the watcher kills the process group with all user code. User code that never releases
-the interpreter lock (a long regular expression) would stop the watcher. So on Linux, the kernel
-also kills the group by itself (see :func:`die_with`).
+the interpreter lock (a long regular expression) would stop the watcher. So the system
+also kills the group by itself (see ``system/processes``).
 
 The process never ends by itself: the node kills it. Exit handlers of user code do not run. Only
 if ``per_worker`` functions have to clean up, the node first asks for that. The watcher then
@@ -19,7 +19,6 @@ import _thread
 import contextlib
 import gc
 import os
-import select
 import signal
 import socket
 import sys
@@ -61,18 +60,21 @@ from map_reduce.messages.work import (
     Sampled,
 )
 from map_reduce.pickling import PROCESS, arrival
-from map_reduce.util.descriptors import signal_on_close
+from map_reduce.system import processes, signals
+from map_reduce.system.machine import processor_share, raise_oom_score
+from map_reduce.system.memory_limits import MemoryBound, lower_limit
 from map_reduce.util.environment import set_worker_share
 from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
-from map_reduce.workers.child.leftovers import Leftovers, file_identity
+from map_reduce.workers.child.leftovers import Leftovers
 from map_reduce.workers.confinement import Limits, confine
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
+    CLEAN_UP_S_MAX,
     REPORT_INTERVAL_S,
     Answered,
     CleanUp,
@@ -94,8 +96,6 @@ from map_reduce.workers.frames import (
     worker_frame_reader,
 )
 from map_reduce.workers.interface import entry_path, output_path, trace_file_path
-from map_reduce.workers.memory_limits import MemoryBound, lower_limit
-from map_reduce.workers.oom_guard import oom_score_of_workers
 from map_reduce.workers.trace_file import TraceEntry, TraceWriter
 
 FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
@@ -109,8 +109,8 @@ LONG_IMPORT_S = 0.05
 """If loading a job's functions takes more processor time, most of it is spent on imports. Then the
 process reports which modules they were."""
 
-CLEAN_UP_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGWINCH)
-"""A signal that programs hardly use."""
+INTERRUPT_WAIT_S = 1.0
+"""If the system cannot end a wait of the main thread, the watcher cleans up after this time."""
 
 _READER = worker_frame_reader()
 """Created at import, and so in the fork server, for all worker processes."""
@@ -122,17 +122,17 @@ class NodeConnection:
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
         self._number = sock.fileno()
-        self._identity = file_identity(self._number)
+        self._identity = processes.socket_identity(self._number)
         self._lock = threading.Lock()
         # A forked child of user code must not keep the connection open after this process has died.
-        os.register_at_fork(after_in_child=sock.close)
+        processes.at_fork(after_in_child=sock.close)
 
     def check(self) -> None:
         """End the process if user code has closed the socket's descriptor.
 
         That is also the case in a forked child that returns from user code.
         """
-        if file_identity(self._number) != self._identity:
+        if processes.socket_identity(self._number) != self._identity:
             os._exit(EXIT_CONNECTION_CLOSED)
 
     def send(self, message: FromWorker) -> None:
@@ -141,7 +141,15 @@ class NodeConnection:
             try:
                 self.socket.sendall(encode_frame(message))
             except OSError:
-                kill_own_group()  # the node is gone
+                processes.kill_own_group()  # the node is gone
+
+    def hang_up(self) -> None:
+        """Ask the node to kill this process. If the process ended by itself, Windows would drop the
+        messages that the node has not read yet."""
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_WR)
+            time.sleep(CLEAN_UP_S_MAX)
+        processes.kill_own_group()
 
 
 class WorkerProcess:
@@ -175,12 +183,13 @@ class WorkerProcess:
         self._output = OutputMarker()
         self._stdout_bytes_at_load = 0
         self._must_clean_up = False
+        self._cleaning = threading.RLock()
 
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
         PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
         log_warnings_of_process()
-        signal.signal(CLEAN_UP_SIGNAL, self._clean_up)
+        signal.signal(signals.INTERRUPT, self._handle_interrupt)
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
@@ -289,8 +298,13 @@ class WorkerProcess:
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
-    def _clean_up(self, *_: object) -> None:
-        """Handle the signal: clean up and end the process, if the node has asked for that."""
+    def _handle_interrupt(self, *_: object) -> None:
+        with self._cleaning:  # the task's code does not go on while the watcher cleans up
+            self._clean_up()
+        self._memory_limit.raise_if_exceeded()
+
+    def _clean_up(self) -> None:
+        """Clean up and end the process, if the node has asked for that."""
         if not self._must_clean_up:
             return
         self._must_clean_up = False
@@ -299,7 +313,16 @@ class WorkerProcess:
         try:
             values.clean_up()
         finally:
-            kill_own_group()
+            self._connection.hang_up()
+
+    def _begin_clean_up(self) -> None:
+        self._must_clean_up = self._tracker.is_stopped = True
+        signals.interrupt_main(self._main)
+        if not signals.ENDS_WAITS:
+            self._inbox.put([])
+            time.sleep(INTERRUPT_WAIT_S)
+            with self._cleaning:
+                self._clean_up()
 
     def _hand_over_entry(self, run: Run, name: str, path: Path) -> None:
         path.replace(entry_path(run.folder, run.number, name))
@@ -326,12 +349,12 @@ class WorkerProcess:
         try:
             self._listen()
         finally:
-            kill_own_group()
+            processes.kill_own_group()
 
     def _listen(self) -> None:
         """Read messages until the node's end is closed."""
-        poller = select.poll()
-        poller.register(self._connection.socket, select.POLLIN)
+        poller = processes.new_poller()
+        poller.register(self._connection.socket, processes.READABLE)
         report_s = time.monotonic()  # when the last report was sent or the last message came
         wait_s = SAMPLE_INTERVAL_S
         while True:
@@ -377,8 +400,7 @@ class WorkerProcess:
             if (fed := self._trackers.get(message.number)) is not None:
                 fed.inbox.put((message.feed, message.files))
         elif isinstance(message, CleanUp):
-            self._must_clean_up = self._tracker.is_stopped = True
-            signal.pthread_kill(self._main, CLEAN_UP_SIGNAL)
+            self._begin_clean_up()
         elif isinstance(message, Preempt):
             self._preempted = message.number if message.is_wanted else -1
         elif isinstance(message, Recall):
@@ -414,7 +436,7 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
 
 def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:
     def write(phase: str, position: int, where: str, record: str) -> None:
-        entry = TraceEntry(phase, position, time.monotonic(), where, record)
+        entry = TraceEntry(phase, position, processes.awake_s(), where, record)
         trace.write(entry.text() if phase else "")
 
     return write
@@ -449,28 +471,6 @@ def _flush() -> str:
     return ""
 
 
-def kill_own_group() -> None:
-    """Kill this process and all others in its group."""
-    os.killpg(os.getpgrp(), signal.SIGKILL)
-
-
-def die_with(lifeline: int) -> None:
-    """Make the kernel kill this process group when the node, the only writer of this pipe, is gone.
-    Nothing is ever written to it."""
-    signal_on_close(lifeline, signal.SIGKILL, -os.getpgrp())
-
-
-def _raise_oom_score() -> None:
-    """Make the kernel end this process before its node when memory runs out."""
-    with contextlib.suppress(OSError):  # not Linux, or not allowed: the kernel chooses itself
-        score = b"%d" % oom_score_of_workers()
-        file = os.open("/proc/self/oom_score_adj", os.O_WRONLY)
-        try:
-            os.write(file, score)
-        finally:
-            os.close(file)
-
-
 class LaunchOptions(NamedTuple):
     """The command line of a pool's worker processes, as written by ``workers/launch.py``."""
 
@@ -484,27 +484,32 @@ class LaunchOptions(NamedTuple):
         return cls(node, int(niceness), Limits(*map(int, limits)))
 
 
-def run_worker(
-    connection: int, lifeline: int, options: LaunchOptions, preloaded_bytes: int = 0
-) -> NoReturn:
-    """Run as a worker process for the node at the other end of these two descriptors."""
+def run_worker(sock: socket.socket, options: LaunchOptions, preloaded_bytes: int = 0) -> NoReturn:
+    """Run as a worker process for the node at the other end of this socket."""
     PROCESS.become_worker()
     del sys.argv[1:]
-    die_with(lifeline)
-    _raise_oom_score()
+    raise_oom_score()
     confine(options.limits)
-    sock = socket.socket(fileno=connection)
     sock.setblocking(True)  # gevent or a default timeout in the script makes it non-blocking
-    for descriptor in (connection, lifeline):
-        os.set_inheritable(descriptor, False)
     worker = WorkerProcess(NodeConnection(sock), options.node, options.limits, preloaded_bytes)
     gc.freeze()  # imported modules stay for good, and are shared with other workers
     gc.enable()
-    os.nice(options.niceness)  # only now: a job may be waiting until the process is ready
+    processes.lower_priority(
+        options.niceness
+    )  # only now: a job may be waiting until the process is ready
     worker.serve()
 
 
 def main() -> None:
     """Start a worker process with its own interpreter."""
-    connection, lifeline, *options = sys.argv[1:]
-    run_worker(int(connection), int(lifeline), LaunchOptions.read(options))
+    sock, lifeline = processes.join_parent()
+    packages, *arguments = sys.argv[1:]
+    options, preloaded_bytes = LaunchOptions.read(arguments), 0
+    processes.die_with(lifeline)
+    if packages:
+        from map_reduce.workers.child.preload import preload_modules
+
+        del sys.argv[1:]
+        set_worker_share(processor_share(options.limits.slots))  # they read it on import
+        preloaded_bytes = preload_modules(packages.split())
+    run_worker(sock, options, preloaded_bytes)

@@ -34,7 +34,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from map_reduce.util.descriptors import signal_on_close
 from map_reduce.workers.forkserver_protocol import (
     ENDED,
     FORK,
@@ -78,7 +77,7 @@ class ForkServer:
         if packages and variables is None:
             environment = {**os.environ, **environment}
         self._packages = frozenset(packages)
-        self._installed = _installed_at() if packages else ()
+        self._installed = installed_at() if packages else ()
         if prestarted is not None and not prestarted.matches(environment, as_user):
             prestarted.end()
             prestarted = None
@@ -95,7 +94,7 @@ class ForkServer:
     def is_fresh(self) -> bool:
         """Whether an interpreter started now would inherit the same state, and import the same
         packages."""
-        if self._packages and self._installed != _installed_at():
+        if self._packages and self._installed != installed_at():
             return False
         return self._process.origin == inherited_state()
 
@@ -163,7 +162,7 @@ class ForkServer:
         self._process.disown()
 
 
-def _installed_at() -> tuple[int, ...]:
+def installed_at() -> tuple[int, ...]:
     """When a package was last installed, updated or removed, in each folder that has some."""
     from map_reduce.pickling.ownership import install_folders  # late: few jobs need packages
 
@@ -189,7 +188,13 @@ class ForkedProcess:
         self._read_messages()
         return self._pid
 
+    @property
+    def awaits_packages(self) -> bool:
+        return self._fork_server.is_importing
+
     def note_ready(self) -> None:
+        from map_reduce.system.processes.posix import signal_on_close
+
         # The fork server can end while it has paused the worker (``workers/oom_guard.py``).
         with contextlib.suppress(ProcessLookupError):  # the worker has just ended
             signal_on_close(self._handle.fileno(), signal.SIGCONT, -self.pid)

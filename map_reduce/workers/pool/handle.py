@@ -5,14 +5,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import signal
-import socket
-import time
 from collections import deque
 from pathlib import Path
 
 from map_reduce.errors import ProtocolError
-from map_reduce.util.scratch import remove, unnamed_file
+from map_reduce.system import processes
+from map_reduce.util.scratch import remove
 from map_reduce.workers.capture import stdout_path
 from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
 from map_reduce.workers.frames import (
@@ -30,7 +28,8 @@ from map_reduce.workers.frames import (
     node_frame_reader,
 )
 from map_reduce.workers.interface import Assignment, JobKey
-from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, ForkedProcess
+from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX
+from map_reduce.workers.pool.interpreter_process import InterpreterProcess
 from map_reduce.workers.pool.output_reader import OutputReader
 from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.process import until_hangup
@@ -48,11 +47,16 @@ UNKNOWN_EXIT = "ended; its exit status is unknown, because its parent process ha
 class WorkerHandle:
     """The node's handle of one worker process.
 
+    Args:
+        imports, is_spare: see :meth:`WorkerSpawner.start`.
+
     Raises:
         OSError: the process cannot be started.
     """
 
-    def __init__(self, spawner: WorkerSpawner, imports: bytes | None = b"") -> None:
+    def __init__(
+        self, spawner: WorkerSpawner, imports: bytes | None = b"", *, is_spare: bool = False
+    ) -> None:
         self.job: JobKey | None = None
         """The job whose functions it runs: that of its first attempt."""
         self.job_is_over = False
@@ -75,25 +79,28 @@ class WorkerHandle:
         self.closed = False
         """Whether the process has closed its end of the connection. It has ended, or is lost."""
         self.killed = False
-        """Whether another party ended it by SIGKILL: the kernel, when memory ran out, or a user."""
+        """Whether another party has killed it: the kernel, when memory ran out, or a user."""
         self._spawner = spawner
         self._folder: Path | None = None
         self._fault = ""
         self._reader = node_frame_reader()
         self._outgoing = bytearray()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
-            self._output_file = undo.enter_context(unnamed_file(spawner.launch.scratch))
-            self.socket, child_end = socket.socketpair()
+            path = spawner.launch.scratch / os.urandom(8).hex()
+            self._output_file = processes.create_output(path)
+            undo.callback(os.close, self._output_file)
+            errors = processes.open_output(path)
+            child_ends.callback(os.close, errors)
+            self.socket, child_end = processes.socket_pair()
             undo.callback(self.socket.close)
             child_ends.callback(child_end.close)
-            lifeline, self._lifeline = os.pipe()
-            child_ends.callback(os.close, lifeline)
-            undo.callback(os.close, self._lifeline)
-            descriptors = child_end.fileno(), lifeline, self._output_file.fileno()
-            self._process = spawner.start(*descriptors, imports)
+            self._lifeline = lifeline = processes.Lifeline()
+            child_ends.callback(lifeline.close_child_end)
+            undo.callback(lifeline.close)
+            self._process = spawner.start(child_end, lifeline, errors, imports, is_spare=is_spare)
             undo.pop_all()
         self.socket.setblocking(False)
-        self.output = OutputReader(self._output_file.fileno())
+        self.output = OutputReader(self._output_file)
 
     @property
     def pid(self) -> int:
@@ -103,7 +110,15 @@ class WorkerHandle:
     @property
     def awaits_packages(self) -> bool:
         """Whether it starts only when packages are imported."""
-        return isinstance(self._process, ForkedProcess) and self._process.fork_server.is_importing
+        return self._process.awaits_packages
+
+    def would_delay(self, job: JobKey) -> bool:
+        """Whether a new interpreter would be ready sooner for the job: this one is still importing
+        packages, of which the job names none."""
+        process = self._process
+        if not isinstance(process, InterpreterProcess) or not process.packages:
+            return False
+        return self.is_alive() and not self.ready and not process.has_any(job.imports)
 
     def is_fresh_for(self, job: JobKey) -> bool:
         """Whether a process started now for the job would inherit the same state."""
@@ -171,11 +186,11 @@ class WorkerHandle:
                     self._spawner.learn(self.job, message)
             elif isinstance(message, SetUpBegan):
                 self.holds_values = True
-                deadline_s = time.monotonic() + message.timeout_s + SET_UP_GRACE_S
+                deadline_s = processes.awake_s() + message.timeout_s + SET_UP_GRACE_S
                 self.set_ups[message.number] = deadline_s, message
             elif isinstance(message, SetUpEnded):
                 self.set_ups.pop(message.number, None)
-                self.set_up_ended_s = time.monotonic()
+                self.set_up_ended_s = processes.awake_s()
                 self._needs_clean_up |= message.needs_clean_up
             elif isinstance(message, CleanUpFailed):
                 log.warning("%s", message.text)
@@ -224,18 +239,18 @@ class WorkerHandle:
         process = self._process
         by_itself = self.closed and process.has_ended(END_WAIT_S)
         process.kill()
-        os.close(self._lifeline)
+        self._lifeline.close()
         status = process.reap(REAP_WAIT_S)
         if status is None and process.pid:
             self._await_hangup()
         self._spawner.release_process(process)
         self.socket.close()
-        self._output_file.close()
+        os.close(self._output_file)
         self.output.close()
         if self._folder is not None:
             remove(self._folder)
         if by_itself and status is not None:
-            self.killed = status == -signal.SIGKILL
+            self.killed = processes.was_killed(status)
             if process.oom_kill:
                 return describe_oom_kill(*process.oom_kill)
             return describe_exit(status)
@@ -252,12 +267,13 @@ class WorkerHandle:
         """In a forked copy of this process: close all connections to the worker process. If it
         still runs when its node has ended, it then kills itself."""
         self.socket.close()
-        os.close(self._lifeline)
-        self._output_file.close()
+        self._lifeline.close()
+        os.close(self._output_file)
         self.output.close()
         self._process.close()
 
     def startup_output(self) -> str:
         """Return the end of the output that the process wrote before it was ready."""
-        self._output_file.seek(0)
-        return self._output_file.read()[-ERROR_BYTES_MAX:].decode("utf-8", "replace").strip()
+        start = max(0, os.fstat(self._output_file).st_size - ERROR_BYTES_MAX)
+        data = processes.read_output(self._output_file, ERROR_BYTES_MAX, start)
+        return data.decode("utf-8", "replace").strip()

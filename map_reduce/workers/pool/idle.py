@@ -7,7 +7,7 @@ A worker process belongs to one job. So changes that a job's functions make in t
 class attribute, an imported module, the decimal context, a signal handler) reach no other job, and
 need not be undone. There are three kinds of idle processes::
 
-    spare      forked in advance and ready, for new jobs
+    spare      started in advance and ready, for new jobs
     of a job   has loaded a job's functions, and gets its next attempts
     retiring   will be ended: its job is over, or it must not be used again
 
@@ -24,12 +24,12 @@ from __future__ import annotations
 import functools
 import logging
 import math
-import resource
 import threading
 import time
 from collections.abc import Sequence
 
-from map_reduce.util.machine import CgroupMemory, is_memory_tight
+from map_reduce.system.machine import CgroupMemory, is_memory_tight
+from map_reduce.system.processes import open_files_limits
 from map_reduce.workers.frames import CLEAN_UP_S_MAX
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.handle import WorkerHandle
@@ -77,7 +77,7 @@ is ``REFILL_DELAY_S``: their job probably has more for them."""
 
 def idle_processes_max(slots: int) -> int:
     """How many processes can wait for more attempts of their jobs."""
-    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    descriptors, _ = open_files_limits()
     affordable = descriptors // DESCRIPTORS_PER_IDLE_PROCESS
     return max(ASSIGNED_PER_SLOT_MAX * slots, min(ASSIGNED_SMALL_NODE_MAX, affordable))
 
@@ -277,8 +277,10 @@ class IdleWorkers:
         return None
 
     def _take_spare(self, job: JobKey) -> WorkerHandle | None:
-        while self._spares:
-            worker = self._spares.pop(0)  # the one most likely to be ready
+        for worker in [*self._spares]:  # the first is most likely to be ready
+            if worker.would_delay(job):
+                continue
+            self._spares.remove(worker)
             if not worker.is_fresh_for(job):
                 self._retiring.append(worker)
             elif worker.is_alive() or not worker.ready:
@@ -396,8 +398,9 @@ class IdleWorkers:
         return None if pause_s == math.inf else pause_s
 
     def _refill_at_s(self) -> float:
-        """When to start spare processes if some are missing."""
-        return math.inf if self._is_full() else self._refill_s
+        """When to start spare processes if some are missing. New interpreters start even while all
+        slots are at work, or the next job would wait for them."""
+        return math.inf if self._is_full() and not self._spawner.is_slow else self._refill_s
 
     def _is_full(self) -> bool:
         """Whether several slots are at work, and none is free."""
@@ -425,7 +428,7 @@ class IdleWorkers:
             if self._in_use and is_memory_tight(self._room):
                 return
             try:
-                worker = WorkerHandle(self._spawner)
+                worker = WorkerHandle(self._spawner, is_spare=True)
             except OSError as error:  # an attempt that cannot start one reports it
                 log.info("no spare worker process could be started: %s", error)
                 return

@@ -3,13 +3,13 @@ describes."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from map_reduce.messages.work import AttemptId, StartAttempt, WholeWork, WrittenLine
+from map_reduce.system.processes import create_output, free_output, read_output
 from map_reduce.workers.capture import (
     EVERYTHING,
     LOADING,
@@ -28,8 +28,6 @@ LINE_BYTES_MAX = 16 << 20
 FREED_BYTES = 64 << 20
 """After this much was read, its space on the disk is freed."""
 
-_PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # of Linux's fallocate
-
 
 class _Stream:
     """The file of one stream, and how far it was read."""
@@ -44,13 +42,13 @@ class _Stream:
     def chunks(self, end: int) -> Iterator[bytes]:
         """Read up to this position, or to the end of the file."""
         while self.position < end:
-            data = os.pread(self.file, min(CHUNK_BYTES, end - self.position), self.position)
+            data = read_output(self.file, min(CHUNK_BYTES, end - self.position), self.position)
             if not data:
                 break
             self.position += len(data)
             yield data
         if self.position - self._freed > FREED_BYTES:
-            _punch_hole(self.file, self.position)
+            free_output(self.file, self.position)
             self._freed = self.position
 
 
@@ -70,7 +68,7 @@ class OutputReader:
 
     def create_stdout(self, folder: Path) -> None:
         """Create the file for standard output. Raises OSError."""
-        file = os.open(stdout_path(folder), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        file = create_output(stdout_path(folder))
         self._stdout = _Stream(file, is_output=True)
 
     def close(self) -> None:
@@ -169,16 +167,6 @@ class OutputReader:
             stage=0 if self._loading else attempt.stage,
             stage_label=0 if self._loading else order.stage_label,
         )
-
-
-def _punch_hole(file: int, upto: int) -> None:
-    """Free the disk space of the file's beginning. Its length and all positions stay the same. If
-    the system cannot do this, the space is freed when the process is replaced."""
-    import ctypes  # late: worker processes do not need it
-
-    with contextlib.suppress(AttributeError, OSError):
-        fallocate = ctypes.CDLL(None).fallocate
-        fallocate(file, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(upto))
 
 
 def _decode(line: bytes) -> str:

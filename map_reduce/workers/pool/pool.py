@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import os
 import threading
 import time
 import weakref
@@ -34,7 +33,8 @@ from pathlib import Path
 
 from map_reduce.errors import Refused
 from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
-from map_reduce.util.machine import CgroupMemory, has_memory_for, read_process_memory
+from map_reduce.system import processes
+from map_reduce.system.machine import CgroupMemory, has_memory_for, read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
@@ -95,7 +95,7 @@ class ProcessWorkerPool:
         self._closing = threading.Condition(self._lock)
         self._shares_watcher: threading.Thread | None = None
         self._checks = _SlotGroup("check", CHECKS_MAX)
-        os.register_at_fork(after_in_child=_disown_after_fork(self))
+        processes.at_fork(after_in_child=_disown_after_fork(self))
 
     def submit(self, task: Assignment) -> None:
         """Run an attempt when a slot is free; see

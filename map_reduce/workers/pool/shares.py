@@ -6,7 +6,7 @@ import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from map_reduce.util.machine import processors
+from map_reduce.system.machine import processors
 from map_reduce.workers.interface import JobKey
 
 

@@ -16,24 +16,22 @@ While such a function runs, its own time limit holds in place of the record's.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import os
-import select
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
+from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
 from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
@@ -67,31 +65,6 @@ from map_reduce.workers.pool.idle import IdleWorkers
 
 if TYPE_CHECKING:
     from map_reduce.workers import crashes
-
-
-class WakeupPipe:
-    """A pipe that wakes a thread from its poll. :meth:`wake` never waits."""
-
-    def __init__(self) -> None:
-        self._read_end, self._write_end = os.pipe()
-        os.set_blocking(self._read_end, False)
-        os.set_blocking(self._write_end, False)
-
-    def fileno(self) -> int:
-        return self._read_end
-
-    def wake(self) -> None:
-        with contextlib.suppress(BlockingIOError):  # full: the thread will wake anyway
-            os.write(self._write_end, b"!")
-
-    def clear(self) -> None:
-        with contextlib.suppress(BlockingIOError):
-            os.read(self._read_end, 1 << 16)
-
-    def close(self) -> None:
-        os.close(self._read_end)
-        os.close(self._write_end)
-
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +132,7 @@ class Slot:
         self._attempts_max = attempts_max
         self._backlog_min = backlog_min
         self._sent_ahead: Assignment | None = None  # the attempt that the process got ahead
-        self._wakeup = WakeupPipe()
+        self._wakeup = Wakeup()
         self._worker: WorkerHandle | None = None
         self._polled: tuple[WorkerHandle | None, bool] = (None, False)  # and whether it gets data
         self._poller = self._poller_for(None)
@@ -310,7 +283,7 @@ class Slot:
         assert worker is not None
         folder = worker.folder_for(task)
         worker.attempts += 1
-        began_s = time.monotonic()
+        began_s = awake_s()
         deadline_s = began_s + task.order.rules.timeout_s
         if not worker.recalling:
             self._send_ahead(task)
@@ -325,7 +298,7 @@ class Slot:
             until_s = _deadline_s(worker, task, deadline_s)
             if self._sent_ahead is not None and not worker.recalling:
                 until_s = min(until_s, began_s + SLOW_ATTEMPT_S)
-            message = self._next_message(until_s - time.monotonic())
+            message = self._next_message(until_s - awake_s())
             if isinstance(message, Ended):
                 if message.number != task.number:
                     raise ProtocolError(
@@ -333,7 +306,7 @@ class Slot:
                         f"{task.number}"
                     )
                 self._read_output(task, message.written, last=True)
-                worker.was_fast = time.monotonic() - began_s < FAST_ATTEMPT_S
+                worker.was_fast = awake_s() - began_s < FAST_ATTEMPT_S
                 output = self._deliver(task, message, folder)
                 if task.order.careful:
                     trace_file_path(folder, task.number).unlink(missing_ok=True)
@@ -343,7 +316,7 @@ class Slot:
                 if message.number == task.number:
                     self._read_output(task, message.written)
                 if self._note_progress(task, message):
-                    deadline_s = time.monotonic() + task.order.rules.timeout_s + REPORT_INTERVAL_S
+                    deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, GaveBack):
                 if message.number == task.number:
                     self._gave_back(task, message.rest)
@@ -360,13 +333,13 @@ class Slot:
                     if self._is_unwanted(task):
                         return None, None
                     self._send_run(task)
-                    began_s = time.monotonic()
+                    began_s = awake_s()
                     deadline_s = began_s + task.order.rules.timeout_s
-                if is_late and time.monotonic() - began_s < SLOW_ATTEMPT_S:
+                if is_late and awake_s() - began_s < SLOW_ATTEMPT_S:
                     self._send_ahead(task)
             if worker.inbox:
                 continue
-            self._recall(is_long=time.monotonic() - began_s >= SLOW_ATTEMPT_S)
+            self._recall(is_long=awake_s() - began_s >= SLOW_ATTEMPT_S)
             if self._is_unwanted(task):
                 self._interrupt(task)
                 return None, None
@@ -380,14 +353,14 @@ class Slot:
                 return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
                 ), None
-            if time.monotonic() >= _deadline_s(worker, task, deadline_s):
+            if awake_s() >= _deadline_s(worker, task, deadline_s):
                 if worker.set_ups:
                     _, overdue = min(worker.set_ups.values(), key=itemgetter(0))
                     return self._fail_set_up(task, SetUpFailed(overdue.describe_timeout())), None
                 from map_reduce.workers import crashes
 
                 position = _last_position(task, folder)
-                now_s = time.monotonic()
+                now_s = awake_s()
                 self._interrupt(task)
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
@@ -487,12 +460,12 @@ class Slot:
         if worker is not None and ready:
             worker.pump()
 
-    def _poller_for(self, worker: WorkerHandle | None) -> select.poll:
-        poller = select.poll()
-        poller.register(self._wakeup, select.POLLIN)
+    def _poller_for(self, worker: WorkerHandle | None) -> Any:
+        poller = new_poller()
+        poller.register(self._wakeup, READABLE)
         if worker is not None:
-            writing = select.POLLOUT if worker.sending else 0
-            poller.register(worker.socket, select.POLLIN | writing)
+            writing = WRITABLE if worker.sending else 0
+            poller.register(worker.socket, READABLE | writing)
         return poller
 
     def _acquire_worker(self, task: Assignment) -> Failed | None:
@@ -505,11 +478,11 @@ class Slot:
                 reason = str(error)
                 continue
             wait_s = IMPORT_WAIT_S if worker.awaits_packages else START_WAIT_S
-            deadline_s = time.monotonic() + wait_s
-            while not (worker.ready or worker.closed or time.monotonic() >= deadline_s):
+            deadline_s = awake_s() + wait_s
+            while not (worker.ready or worker.closed or awake_s() >= deadline_s):
                 if self._is_unwanted(task):
                     return None
-                self._wait(deadline_s - time.monotonic())
+                self._wait(deadline_s - awake_s())
             if worker.ready and not worker.closed:
                 return None
             late = "" if worker.closed else f"it was not ready within {wait_s:g} s; "

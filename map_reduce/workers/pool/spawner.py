@@ -15,22 +15,25 @@ that the script has imported. While it imports, a job waits for it only if it ne
 
 A fork server can end before it has forked anything, or report other threads (for example because a
 ``.pth`` file imports a library that starts some). Then fork servers are impossible here, and every
-further worker of this pool gets its own interpreter.
+further worker of this pool gets its own interpreter. So it is on macOS and Windows. A script's
+spare interpreters import its large packages while they wait for a job.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import socket
 import sys
 import threading
 from collections.abc import Sequence
 
-from map_reduce.util.machine import CgroupMemory, read_process_memory
+from map_reduce.system.machine import CgroupMemory, read_process_memory
+from map_reduce.system.processes import HAS_FORK_SERVER, Lifeline
 from map_reduce.workers.exit_status import describe_exit
 from map_reduce.workers.frames import Imported
 from map_reduce.workers.interface import JobKey
-from map_reduce.workers.interpreter import HAS_FORK_SERVER, PrestartedInterpreter
+from map_reduce.workers.interpreter import PrestartedInterpreter
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.forkserver_client import ForkedProcess, ForkServer
 from map_reduce.workers.pool.interpreter_process import InterpreterProcess
@@ -102,8 +105,14 @@ class WorkerSpawner:
         self._retired: set[ForkServer] = set()  # which still have workers
         self._possible = HAS_FORK_SERVER
         self._interpreters: set[InterpreterProcess] = set()
+        self._packages: dict[str, None] | None = {}  # for spare interpreters; None: that has failed
         self._closed = threading.Event()
         self._watch: threading.Thread | None = None
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether each worker needs a new interpreter."""
+        return not self._possible
 
     def prepare(self, prestarted: PrestartedInterpreter | None = None) -> None:
         """Start the fork server, since workers will be needed soon. Use the prestarted interpreter
@@ -114,10 +123,16 @@ class WorkerSpawner:
     def preload(self, packages: Sequence[str]) -> None:
         """Begin to import these packages of the script, which its workers will probably need."""
         with self._lock:
+            self._note_packages(packages)
             if packages and self._in_script and self._possible:
                 preload = self._preloads.setdefault(b"", _Preload())
                 preload.is_guessed = True
                 self._load_more(preload, _loaded_parts(packages))
+
+    def _note_packages(self, packages: Sequence[str]) -> None:
+        """Let the next spare interpreters import these packages of the script."""
+        if self._in_script and self._packages is not None:
+            self._packages = self._packages | dict.fromkeys(packages)
 
     def _load_more(self, preload: _Preload, names: Sequence[str]) -> None:
         """Start the script's next fork server with packages. Call with the lock held."""
@@ -128,10 +143,17 @@ class WorkerSpawner:
             preload.loading = ForkServer(self.launch, None, [*preload.repeated])
 
     def start(
-        self, connection: int, lifeline: int, errors: int, imports: bytes | None = b""
+        self,
+        connection: socket.socket,
+        lifeline: Lifeline,
+        errors: int,
+        imports: bytes | None = b"",
+        *,
+        is_spare: bool = False,
     ) -> SpawnedProcess:
         """Start a process that runs ``workers/child/worker.py`` with these descriptors, for a job
-        with these imports. With None, it begins without any packages.
+        with these imports. With None, it begins without any packages. ``is_spare``: no job waits
+        for it yet.
 
         Raises:
             OSError: the process cannot be started.
@@ -142,7 +164,7 @@ class WorkerSpawner:
                 or self._general_server()
             ) is not None:
                 try:
-                    forked = fork_server.fork(connection, lifeline, errors)
+                    forked = fork_server.fork(connection.fileno(), lifeline.child_end, errors)
                 except ConnectionError:  # it has just ended
                     if not fork_server.await_end():
                         break
@@ -151,7 +173,12 @@ class WorkerSpawner:
                 else:
                     fork_server.users += 1
                     return forked
-        interpreter = InterpreterProcess(self.launch, connection, lifeline, errors)
+            self._note_packages((imports or b"").decode().split() if self._in_script else ())
+            parts = _loaded_parts([*self._packages]) if is_spare and self._packages else []
+        public = sorted(
+            (name for name in parts if "._" not in name), key=lambda name: name.count(".")
+        )
+        interpreter = InterpreterProcess(self.launch, connection, lifeline, errors, public)
         with self._lock:
             self._interpreters.add(interpreter)
             if self._watch is None:
@@ -163,9 +190,11 @@ class WorkerSpawner:
 
     def _watch_memory(self) -> None:
         """Do for interpreters what a fork server does for its forks."""
-        from map_reduce.workers.oom_guard import OomGuard  # late: fork servers are the rule
+        if (room := CgroupMemory()).look() is None:
+            return
+        from map_reduce.workers.oom_guard import OomGuard  # late: few nodes need it here
 
-        guard = OomGuard(CgroupMemory())
+        guard = OomGuard(room)
         while (wait_s := guard.wait_s) is not None and not self._closed.wait(wait_s):
             with self._lock:
                 living = [*self._interpreters]
@@ -298,7 +327,16 @@ class WorkerSpawner:
                 return False
             self._fresh_for = job
             return True
-        return isinstance(process, InterpreterProcess) and process.is_fresh()
+        assert isinstance(process, InterpreterProcess)
+        with self._lock:
+            if process.has_failed:
+                log.info("packages are not imported ahead: a worker has ended while it did that")
+                self._packages = None
+            elif self._in_script:
+                self._note_packages(job.imports.decode().split())
+            if process.awaits_packages and self._packages is None:
+                return False
+        return process.is_fresh()
 
     def release_process(self, process: SpawnedProcess) -> None:
         """Release a process that has ended, or whose end is not awaited."""

@@ -23,9 +23,9 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.system.processes import HAS_FORK_SERVER
 from map_reduce.testing import ChaosCluster
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.workers.interpreter import HAS_FORK_SERVER
 
 pytestmark = pytest.mark.long
 

@@ -15,9 +15,9 @@ from map_reduce import Options, Retry, ServerInterface, per_worker
 from map_reduce.errors import ConfigError, FunctionError, MapError, NoNodeError
 from map_reduce.jobs.scheduling import stall_timeout
 from map_reduce.server.configs import NodeConfig
+from map_reduce.system.machine import find_gpus, processors
 from map_reduce.testing import ChaosCluster
 from map_reduce.util.environment import THREAD_VARIABLES
-from map_reduce.util.machine import find_gpus, processors
 from map_reduce.workers.pool import idle
 
 pytestmark = pytest.mark.long

@@ -10,7 +10,7 @@ from waiting import eventually
 
 from map_reduce import Options, ServerInterface
 from map_reduce.execution.shuffle.memory import choose_memory_probe
-from map_reduce.util.machine import read_process_memory
+from map_reduce.system.machine import read_process_memory
 
 np = pytest.importorskip("numpy")
 

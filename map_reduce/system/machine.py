@@ -6,27 +6,64 @@ versions of control groups, and a machine can use both at once::
 
     version 1    /sys/fs/cgroup/memory/GROUP/memory.limit_in_bytes     a tree for each controller
     version 2    /sys/fs/cgroup/GROUP/memory.max                       one tree
+
+Where there is no ``/proc``, psutil measures.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import os
-from collections.abc import Iterator
+import sys
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from map_reduce.system import IS_LINUX
+from map_reduce.system.names import host_name
+
+PROC = "/proc" if IS_LINUX else os.devnull
+"""Elsewhere a folder of this name could hold anything."""
 
 GROUPS = Path("/sys/fs/cgroup")
-PROCESS_CGROUPS = Path("/proc/self/cgroup")
-MEMINFO = Path("/proc/meminfo")
-STATM = "/proc/self/statm"
+PROCESS_CGROUPS = Path(PROC, "self/cgroup")
+MEMINFO = Path(PROC, "meminfo")
+STATM = f"{PROC}/self/statm"
 
 SPARE_SHARE = 0.1
 """The share of the machine's memory to leave free for other programs."""
 
 CROWDED_SHARE, CROWDED_BYTES_MAX = 4, 512 << 20
 """Processes without work end if less than this part of the memory is left, and less than this."""
+
+OOM_SCORE_MORE, OOM_SCORE_MAX = 500, 1000
+"""Without memory, Linux ends the process with the highest score. Workers get so much more than
+their node, which may have been started with a score of its own."""
+
+CHILDREN_INTERVAL_S = 5.0
+
+_NETWORK_FILE_SYSTEMS = frozenset(
+    ("nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "gpfs", "beegfs", "fuse.glusterfs")
+)
+
+
+@functools.cache
+def load_psutil() -> Any:
+    """Return psutil, or None: on Linux it is no dependency."""
+    try:
+        import psutil
+    except ImportError:
+        return None
+    return psutil
+
+
+def _physical_bytes() -> int:
+    if hasattr(os, "sysconf"):
+        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return int(load_psutil().virtual_memory().total)
 
 
 def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
@@ -66,7 +103,7 @@ def find_gpus(setting: str = "", devices: str = "/dev") -> tuple[str, ...]:
 
 def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
     """Return the machine's memory, or this process's limit if it is lower."""
-    machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    machine = _physical_bytes()
     names = ("memory.max", "memory.high", "memory.limit_in_bytes")
     bounds = [
         number
@@ -79,18 +116,21 @@ def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> 
 
 def is_machine_low_on_memory() -> bool:
     """Whether little memory is left on the machine; False if unknown."""
-    available_bytes, total_bytes = _read_machine_memory()
+    available_bytes, total_bytes = read_machine_memory()
     return available_bytes < SPARE_SHARE * total_bytes
 
 
-def _read_machine_memory() -> tuple[float, float]:
+def read_machine_memory() -> tuple[float, float]:
     """The machine's available and total bytes; infinite if unknown."""
     try:
         with open(MEMINFO, "rb") as file:
             numbers = dict(line.split()[:2] for line in file)
         return int(numbers[b"MemAvailable:"]) << 10, int(numbers[b"MemTotal:"]) << 10
     except (OSError, KeyError):
-        return math.inf, math.inf
+        if (psutil := load_psutil()) is None:
+            return math.inf, math.inf
+        memory = psutil.virtual_memory()
+        return memory.available, memory.total
 
 
 def read_process_memory(pid: int) -> int:
@@ -99,22 +139,144 @@ def read_process_memory(pid: int) -> int:
     Mapped files on disk do not count: processes share them, and the kernel can drop their pages.
     """
     try:
-        with open(f"/proc/{pid}/status", "rb", buffering=0) as file:
+        with open(f"{PROC}/{pid}/status", "rb", buffering=0) as file:
             lines = file.readall().splitlines()
     except OSError:
-        return 0
+        return 0 if os.path.exists(STATM) else _ask_psutil(pid)
     sizes_kb = dict(line.split()[:2] for line in lines if line.endswith(b" kB"))
     return (int(sizes_kb.get(b"VmRSS:", 0)) - int(sizes_kb.get(b"RssFile:", 0))) << 10
 
 
-def read_private_pages() -> int:
-    """Return how many pages of memory this process uses, without those of mapped files."""
-    file = os.open(STATM, os.O_RDONLY | os.O_CLOEXEC)
+def _ask_psutil(pid: int) -> int:
+    if (psutil := load_psutil()) is not None:
+        with suppress(psutil.Error):
+            return _own_bytes(psutil.Process(pid))
+    return 0
+
+
+def _own_bytes(process: Any) -> int:
+    """Windows tells what is private, used or not. On macOS, mapped files count too."""
+    memory = process.memory_info()
+    return int(min(memory.rss - getattr(memory, "shared", 0), getattr(memory, "private", math.inf)))
+
+
+def find_memory_probe() -> Callable[[], int] | None:
+    """Return a quick function like :func:`read_process_memory` for this process, if there is
+    one."""
+    if os.path.exists(STATM):
+        page = os.sysconf("SC_PAGE_SIZE")
+        return lambda: _read_private_pages() * page
+    if (psutil := load_psutil()) is None:
+        return None
+    process = functools.cache(psutil.Process)
+    return lambda: _own_bytes(process(os.getpid()))
+
+
+def _read_private_pages() -> int:
+    file = os.open(STATM, os.O_RDONLY)
     try:
         _, resident, shared, _ = os.read(file, 128).split(b" ", 3)
         return int(resident) - int(shared)
     finally:
         os.close(file)
+
+
+@functools.cache
+def _load_malloc_trim() -> Callable[[int], int] | None:
+    import ctypes  # late: few processes need it
+
+    try:
+        return ctypes.CDLL(None).malloc_trim if IS_LINUX else None
+    except (OSError, AttributeError):
+        return None
+
+
+def trim_heap() -> None:
+    """Return freed memory to the system, also from the middle of the heap. Only glibc has to be
+    asked for that."""
+    if (trim := _load_malloc_trim()) is not None:
+        trim(0)
+
+
+def oom_score_of_workers() -> int:
+    """The score of the workers that this process starts. Raises OSError if there are none."""
+    file = os.open(f"{PROC}/self/oom_score_adj", os.O_RDONLY)
+    try:
+        return min(OOM_SCORE_MAX, int(os.read(file, 16)) + OOM_SCORE_MORE)
+    finally:
+        os.close(file)
+
+
+def raise_oom_score() -> None:
+    """Make the kernel end this process before its parent when memory runs out."""
+    with suppress(OSError):  # not Linux, or not allowed: the kernel chooses itself
+        score = b"%d" % oom_score_of_workers()
+        file = os.open(f"{PROC}/self/oom_score_adj", os.O_WRONLY)
+        try:
+            os.write(file, score)
+        finally:
+            os.close(file)
+
+
+def count_children_at_times() -> int:
+    """Count the child processes. psutil looks at all processes for that, so the number can be some
+    seconds old."""
+    if not {"subprocess", "multiprocessing"} & sys.modules.keys():
+        return 0
+    return _count_children(time.monotonic() // CHILDREN_INTERVAL_S)
+
+
+@functools.lru_cache(maxsize=1)
+def _count_children(interval: float) -> int:
+    psutil = load_psutil()
+    return len(psutil.Process().children()) if psutil else 0
+
+
+def identity() -> str:
+    """Return a name that no other machine has."""
+    return _read_system_file(f"{PROC}/sys/kernel/random/boot_id").strip() or host_name()
+
+
+@functools.cache
+def find_file_server(device: int) -> str:
+    """Return the source of a network file system, such as "files:/home"; "" for other devices, and
+    on other systems than Linux."""
+    for mount in _read_system_file(f"{PROC}/self/mountinfo").split("\n"):
+        where, _, what = (part.split(" ") for part in mount.partition(" - "))
+        if (
+            what[0] in _NETWORK_FILE_SYSTEMS
+            and where[2] == f"{os.major(device)}:{os.minor(device)}"
+        ):
+            return what[1]
+    return ""
+
+
+def find_mapped_file(address: int) -> str:
+    """Return the present path of the file that is mapped at this address; "" if it is unknown."""
+    for line in _read_system_file(f"{PROC}/self/maps").split("\n")[:-1]:
+        start, end = (int(part, 16) for part in line.partition(" ")[0].split("-"))
+        if start <= address < end:
+            return line.split(maxsplit=5)[-1]
+    return ""
+
+
+def _read_system_file(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return os.fsdecode(file.read())
+    except OSError:  # not Linux
+        return ""
+
+
+def read_command_line(pid: int) -> str:
+    """Return the arguments of a process, with spaces between them; "" if it has ended."""
+    if os.path.exists(STATM):
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            return os.fsdecode(Path(f"{PROC}/{pid}/cmdline").read_bytes()).replace("\0", " ")
+    elif (psutil := load_psutil()) is not None:
+        with suppress(psutil.Error):
+            return " ".join(psutil.Process(pid).cmdline())
+    return ""
 
 
 class MemoryHeadroom(NamedTuple):
@@ -132,7 +294,7 @@ class CgroupMemory:
     """
 
     def __init__(self, groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> None:
-        self._machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        self._machine = _physical_bytes()
         self._groups = [
             kind(folder)
             for folder in _find_cgroups("memory", groups, cgroup_file)
@@ -168,7 +330,7 @@ def is_memory_tight(room: CgroupMemory) -> bool:
 def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
     """Whether another process of this size fits, and memory is not tight already."""
     now = room.look()
-    left_bytes = min(_read_machine_memory()[0], math.inf if now is None else now.left_bytes)
+    left_bytes = min(read_machine_memory()[0], math.inf if now is None else now.left_bytes)
     return size_bytes < left_bytes and not is_memory_tight(room)
 
 

@@ -8,18 +8,24 @@ mostly uses a few kB. So the kernel's limit is adjusted several times a second::
                                                                                     kernel's limit
 
 If more memory is in use than allowed, nothing more can be reserved. Python then raises a
-MemoryError at that place. There is no such limit on other systems than Linux.
+MemoryError at that place.
+
+Other systems have no limit that works so. There the memory is measured just as often, and the main
+thread is interrupted with a MemoryError if too much is in use. A single call of native code can
+exceed the limit until it returns.
 """
 
 from __future__ import annotations
 
 import os
-import resource
-import sys
 import threading
 from types import TracebackType
 
-from map_reduce.util.machine import STATM
+from map_reduce.system import IS_LINUX, signals
+from map_reduce.system.machine import STATM, read_process_memory
+
+if IS_LINUX:
+    import resource
 
 SPARE_BYTES = 8 << 20
 """Reserve above the limit, with which the interpreter itself can report the error."""
@@ -35,8 +41,8 @@ def lower_limit(first_mb: int, other_mb: int) -> int:
     return min(filter(None, (first_mb, other_mb)), default=0)
 
 
-class MemoryBound:
-    """Limits memory inside the ``with`` block.
+class _KernelBound:
+    """Limits memory inside the ``with`` block, which the main thread runs.
 
     Args:
         mb_max: the limit in MiB; 0: no limit.
@@ -45,13 +51,13 @@ class MemoryBound:
 
     def __init__(self, mb_max: int, exempt_bytes: int = 0) -> None:
         self._exempt_bytes = exempt_bytes
-        self._bytes_max = mb_max << 20 if sys.platform.startswith("linux") else 0
+        self._bytes_max = mb_max << 20
         self._lock = threading.Lock()
         self._before: tuple[int, int] | None = None
         self._stop_bytes = 0  # the kernel's limit while too much is in use
         self._is_close = False
 
-    def __enter__(self) -> MemoryBound:
+    def __enter__(self) -> _KernelBound:
         if self._bytes_max:
             self._before = resource.getrlimit(resource.RLIMIT_DATA)
             if not self.check():
@@ -94,6 +100,9 @@ class MemoryBound:
                 self._set(self._stop_bytes)
             return True
 
+    def raise_if_exceeded(self) -> None:
+        """For the handler of ``signals.INTERRUPT``."""
+
     def _set(self, size_bytes: int) -> None:
         assert self._before is not None
         hard = self._before[1]
@@ -101,9 +110,43 @@ class MemoryBound:
         resource.setrlimit(resource.RLIMIT_DATA, (wanted, hard))
 
 
+class _MeasuredBound(_KernelBound):
+    """The same without the help of the kernel."""
+
+    _main: int | None = None  # inside the block
+    _is_exceeded = False
+
+    def __enter__(self) -> _MeasuredBound:
+        self._main = threading.get_ident()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._main = None
+
+    def check(self) -> bool:
+        if not self._bytes_max or (main := self._main) is None:
+            return False
+        used = read_process_memory(os.getpid()) - self._exempt_bytes
+        self._is_close = used > CLOSE_SHARE * self._bytes_max
+        if used <= self._bytes_max:
+            self._stop_bytes = 0
+        elif used > self._stop_bytes:
+            self._stop_bytes, self._is_exceeded = used + SPARE_BYTES, True
+            signals.interrupt_main(main)
+        return True
+
+    def raise_if_exceeded(self) -> None:
+        if self._is_exceeded and self._main is not None:
+            self._is_exceeded = False
+            raise MemoryError
+
+
+MemoryBound = _KernelBound if IS_LINUX else _MeasuredBound
+
+
 def _in_use_and_reserved() -> tuple[int, int]:
     """Private memory in use and reserved, in bytes. Raises OSError."""
-    file = os.open(STATM, os.O_RDONLY | os.O_CLOEXEC)
+    file = os.open(STATM, os.O_RDONLY)
     try:
         _, resident, shared, _, _, data, _ = map(int, os.read(file, 128).split())
     finally:

@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce.util.machine import MEMINFO, CgroupMemory
+from map_reduce.system.machine import PROC, CgroupMemory, load_psutil, read_machine_memory
 
-STAT = Path("/proc/stat")
+STAT = Path(PROC, "stat")
 
 INTERVAL_S_MIN = 1.0
 """Over a shorter time, the kernel's ticks say little."""
@@ -49,17 +49,21 @@ class LoadMeter:
         before, now = self._ticks, _read_ticks(self._stat)
         self._ticks = now
         if before is None or now is None or now[1] <= before[1]:
-            return min(count, os.getloadavg()[0])
+            return min(count, os.getloadavg()[0]) if hasattr(os, "getloadavg") else 0.0
         return count * min(1.0, max(0.0, (now[0] - before[0]) / (now[1] - before[1])))
 
 
 def _read_ticks(stat: Path) -> tuple[int, int] | None:
-    """Return the busy ticks and all ticks of all processors; None if this is not Linux."""
+    """Return the busy ticks and all ticks of all processors; None if they are unknown."""
     try:
         with open(stat, "rb") as file:
             ticks = [int(word) for word in file.readline().split()[1:9]]
     except OSError:
-        return None
+        if (psutil := load_psutil()) is None:
+            return None
+        times = psutil.cpu_times()
+        busy_s = times.user + times.system + getattr(times, "nice", 0)
+        return int(100 * busy_s), int(100 * (busy_s + times.idle))
     idle, waiting_for_disks = ticks[3:5]
     return sum(ticks) - idle - waiting_for_disks, sum(ticks)
 
@@ -68,9 +72,5 @@ def _measure_memory() -> tuple[int, int]:
     """Return used and all bytes: of a container that has a limit, or else of the machine."""
     if (room := CgroupMemory().look()) is not None:
         return max(0, room.limit_bytes - room.left_bytes), room.limit_bytes
-    try:
-        sizes_kb = dict(line.split()[:2] for line in MEMINFO.read_text().splitlines())
-        total_kb, free_kb = int(sizes_kb["MemTotal:"]), int(sizes_kb["MemAvailable:"])
-    except (OSError, KeyError):
-        return 0, 0
-    return (total_kb - free_kb) << 10, total_kb << 10
+    available, total = read_machine_memory()
+    return (int(total - available), int(total)) if total < math.inf else (0, 0)

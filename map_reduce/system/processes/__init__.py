@@ -1,0 +1,59 @@
+"""Starts, watches and ends worker processes.
+
+A worker process leads a *group* with all that it starts: a process group on POSIX, a job object on
+Windows. The group is killed as a whole, at the latest when the parent has ended in whatever way.
+The two talk over a pair of sockets, and the worker's output goes to files.
+
+A script imports this before it starts its workers, so this imports little.
+"""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    from map_reduce.system.processes import windows as _system
+else:
+    from map_reduce.system.processes import posix as _system
+
+HAS_FORK_SERVER = sys.platform == "linux"
+"""On other systems, a fork of a process that has not executed another program is not reliable: on
+macOS, system libraries start threads of their own."""
+
+# In the parent
+ChildProcess = _system.ChildProcess
+Lifeline = _system.Lifeline
+socket_pair = _system.socket_pair
+describe_status = _system.describe_status
+was_killed = _system.was_killed
+
+# In the worker
+join_parent = _system.join_parent
+die_with = _system.die_with
+kill_own_group = _system.kill_own_group
+limit_resources = _system.limit_resources
+lower_priority = _system.lower_priority
+count_children = _system.count_children
+socket_identity = _system.socket_identity
+
+# Its output
+create_output = _system.create_output
+open_output = _system.open_output
+read_output = _system.read_output
+free_output = _system.free_output
+open_untrusted = _system.open_untrusted
+make_appending = _system.make_appending
+
+# Waiting
+new_poller = _system.new_poller
+READABLE, WRITABLE = _system.READABLE, _system.WRITABLE
+Wakeup = _system.Wakeup
+awake_s = _system.awake_s
+
+# This process
+at_fork = _system.at_fork
+initial_environment = _system.initial_environment
+apply_time_zone = _system.apply_time_zone
+read_umask = _system.read_umask
+open_files_limits = _system.open_files_limits
+raise_open_files_limit = _system.raise_open_files_limit

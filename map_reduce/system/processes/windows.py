@@ -1,0 +1,312 @@
+"""Worker processes on Windows. ``posix.py`` documents the interface.
+
+Only the parent has a handle of a worker's job object. Windows closes it when the parent ends in
+whatever way, and then kills all processes of the job.
+"""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform != "win32":
+    raise ImportError("this module is for Windows")
+
+import ctypes
+import msvcrt
+import nt
+import os
+import select
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from ctypes import wintypes
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+READABLE, WRITABLE = 1, 4
+
+OPEN_FILES_MAX = 8192
+"""The limit of the C library."""
+
+_KILL_ON_JOB_CLOSE, _EXTENDED_LIMIT_INFORMATION = 0x2000, 9
+_NO_ERROR_DIALOGS = 0x0001 | 0x0002
+_BELOW_NORMAL_PRIORITY, _THIS_PROCESS = 0x4000, wintypes.HANDLE(-1)
+_KILLED = 1
+"""The status that the Task Manager and taskkill give to a process."""
+
+_APPEND_AND_STAT, _SHARE_ALL = 0x0004 | 0x0080 | 0x100000, 7
+_OUTPUT = os.O_BINARY | os.O_TEMPORARY
+
+_ABORTED = "aborted, as native code does when it finds an internal error"
+_STATUSES = {
+    _KILLED: "exited with status 1, as after os._exit(1), or if another program ends it",
+    3: f"exited with status 3, as os._exit(3) does, or {_ABORTED}",
+    0xC0000005: "crashed with an access violation, a fault in native code (an extension module, "
+    "ctypes)",
+    0xC0000017: "crashed because memory ran out",
+    0xC000001D: "crashed with an illegal instruction: native code that was built for another "
+    "processor",
+    0xC0000094: "crashed with a division by zero in native code",
+    0xC00000FD: "crashed with a stack overflow",
+    0xC0000409: _ABORTED,
+}
+
+_kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+_kernel.CreateJobObjectW.restype = _kernel.ReOpenFile.restype = wintypes.HANDLE
+
+
+class _JobLimits(ctypes.Structure):
+    """JOBOBJECT_EXTENDED_LIMIT_INFORMATION."""
+
+    _fields_ = (
+        ("times", ctypes.c_int64 * 2),
+        ("flags", wintypes.DWORD),
+        ("working_set", ctypes.c_size_t * 2),
+        ("processes", wintypes.DWORD),
+        ("affinity", ctypes.c_size_t),
+        ("classes", wintypes.DWORD * 2),
+        ("transfers", ctypes.c_uint64 * 6),
+        ("memory", ctypes.c_size_t * 4),
+    )
+
+
+def _checked(result: int | None) -> int:
+    if not result:
+        raise ctypes.WinError(ctypes.get_last_error())
+    return result
+
+
+def at_fork(**hooks: Callable[[], object]) -> None:
+    """There are no forks."""
+
+
+def awake_s() -> float:
+    ticks = ctypes.c_uint64()
+    _kernel.QueryUnbiasedInterruptTime(ctypes.byref(ticks))
+    return ticks.value / 1e7
+
+
+class Lifeline:
+    """A job object that kills its processes when it is closed."""
+
+    def __init__(self) -> None:
+        self._job: Any = wintypes.HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
+        limits = _JobLimits(flags=_KILL_ON_JOB_CLOSE)
+        arguments = _EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits)
+        _checked(_kernel.SetInformationJobObject(self._job, *arguments))
+
+    def add(self, process: int) -> None:
+        _checked(_kernel.AssignProcessToJobObject(self._job, wintypes.HANDLE(process)))
+
+    def kill(self) -> None:
+        if self._job is not None:
+            _kernel.TerminateJobObject(self._job, _KILLED)
+
+    def close_child_end(self) -> None:
+        pass
+
+    def close(self) -> None:
+        job, self._job = self._job, None
+        _kernel.CloseHandle(job)
+
+
+def socket_pair() -> tuple[socket.socket, socket.socket]:
+    pair = socket.socketpair()  # over TCP
+    for end in pair:
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return pair
+
+
+class ChildProcess:
+    """It gets its socket through standard input when it is in its job. So it starts nothing outside
+    the job, and ends by itself if the parent ends before that."""
+
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        connection: socket.socket,
+        lifeline: Lifeline,
+        output: int,
+        environment: Mapping[str, str],
+        as_user: Mapping[str, Any],
+    ) -> None:
+        import subprocess
+
+        # In a virtual environment, sys.executable only launches the interpreter as another process.
+        program = getattr(sys, "_base_executable", sys.executable)
+        if os.path.normcase(program) != os.path.normcase(sys.executable):
+            environment = {**environment, "__PYVENV_LAUNCHER__": sys.executable}
+        window = 0 if _kernel.GetConsoleCP() else subprocess.CREATE_NO_WINDOW
+        self._lifeline = lifeline
+        self._popen = subprocess.Popen(
+            [program, *arguments],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            env=environment,
+            creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | window,
+        )
+        self.pid = self._popen.pid
+        with self._popen.stdin as pipe:
+            lifeline.add(self._popen._handle)
+            pipe.write(connection.share(self.pid))
+
+    def has_ended(self) -> bool:
+        return self._popen.poll() is not None
+
+    def kill(self) -> None:
+        self._lifeline.kill()
+
+    def reap(self) -> int:
+        return self._popen.wait()
+
+
+def describe_status(status: int) -> str:
+    if status in _STATUSES:
+        return _STATUSES[status]
+    if status >> 28 == 0xC:
+        return f"crashed with the status 0x{status:X} of Windows"
+    return f"exited with status {status}, as os._exit({status}) does"
+
+
+def was_killed(status: int) -> bool:
+    return status in (_KILLED, 0xFFFFFFFF)  # the second is that of Stop-Process
+
+
+def join_parent() -> tuple[socket.socket, int]:
+    shared = sys.stdin.buffer.read()
+    with open(os.devnull, "rb") as empty:
+        os.dup2(empty.fileno(), 0)
+    connection = socket.fromshare(shared)
+    connection.set_inheritable(False)
+    return connection, 0
+
+
+def die_with(lifeline: int) -> None:
+    """The job object sees to that."""
+
+
+def kill_own_group() -> None:
+    """The others end when the parent closes the job."""
+    _kernel.TerminateProcess(_THIS_PROCESS, _KILLED)
+
+
+def limit_resources(file_bytes_max: int, open_files_max: int) -> None:
+    """Windows has neither limit. A crash must not wait for a click in a dialog."""
+    _kernel.SetErrorMode(_NO_ERROR_DIALOGS)
+
+
+def lower_priority(niceness: int) -> None:
+    if niceness:
+        _kernel.SetPriorityClass(_THIS_PROCESS, _BELOW_NORMAL_PRIORITY)
+
+
+def count_children() -> int:
+    from map_reduce.system import machine
+
+    return machine.count_children_at_times()
+
+
+def socket_identity(number: int) -> object:
+    """Sockets are no descriptors, so code that closes all descriptors leaves them alone."""
+    return number
+
+
+def create_output(path: Path) -> int:
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | _OUTPUT, 0o600)
+
+
+def open_output(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | _OUTPUT, 0o600)
+
+
+def read_output(file: int, size: int, position: int) -> bytes:
+    os.lseek(file, position, os.SEEK_SET)  # the writer has a position of its own
+    return os.read(file, size)
+
+
+def free_output(file: int, upto: int) -> None:
+    """The space is freed when the process is replaced."""
+
+
+def open_untrusted(path: Path) -> int:
+    return os.open(path, os.O_RDONLY | os.O_BINARY)
+
+
+def make_appending(descriptor: int) -> None:
+    handle = wintypes.HANDLE(msvcrt.get_osfhandle(descriptor))
+    again = _kernel.ReOpenFile(handle, _APPEND_AND_STAT, _SHARE_ALL, 0)
+    _checked(again != wintypes.HANDLE(-1).value)
+    appending = msvcrt.open_osfhandle(again, os.O_APPEND)
+    os.dup2(appending, descriptor, inheritable=False)
+    os.close(appending)
+
+
+class _Poller:
+    def __init__(self) -> None:
+        self._wanted: dict[int, int] = {}
+
+    def register(self, sock: Any, events: int) -> None:
+        self._wanted[sock.fileno()] = events
+
+    def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
+        reading, writing = (
+            [number for number, events in self._wanted.items() if events & kind]
+            for kind in (READABLE, WRITABLE)
+        )
+        timeout_s = None if timeout_ms is None else timeout_ms / 1000
+        readable, writable, _ = select.select(reading, writing, [], timeout_s)
+        return [
+            (number, READABLE * (number in readable) | WRITABLE * (number in writable))
+            for number in {*readable, *writable}
+        ]
+
+
+new_poller = _Poller
+
+
+class Wakeup:
+    """Windows can wait only for sockets."""
+
+    def __init__(self) -> None:
+        self._read_end, self._write_end = socket_pair()
+        self._read_end.setblocking(False)
+        self._write_end.setblocking(False)
+
+    def fileno(self) -> int:
+        return self._read_end.fileno()
+
+    def wake(self) -> None:
+        with suppress(BlockingIOError):
+            self._write_end.send(b"!")
+
+    def clear(self) -> None:
+        with suppress(BlockingIOError):
+            self._read_end.recv(1 << 16)
+
+    def close(self) -> None:
+        self._read_end.close()
+        self._write_end.close()
+
+
+def initial_environment() -> dict[str, str]:
+    return {name.upper(): value for name, value in nt.environ.items()}  # os.environ is a copy
+
+
+def apply_time_zone() -> None:
+    """A process keeps the zone with which it has started, as the script does."""
+
+
+def read_umask() -> int | None:
+    return None
+
+
+def open_files_limits() -> tuple[int, int]:
+    return OPEN_FILES_MAX, OPEN_FILES_MAX
+
+
+def raise_open_files_limit(count: int) -> None:
+    """It is at its highest from the start."""
