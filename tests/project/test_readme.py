@@ -55,5 +55,5 @@ def test_the_commands_of_the_readme_parse():
     commands = re.findall(r"^    map-reduce (.*?)(?:\s+#.*)?$", README, re.MULTILINE)
     assert len(commands) >= 6
     for command in commands:
-        arguments = [word.strip("'") for word in command.split()]
+        arguments = [word.strip('"') for word in command.split()]
         assert build_parser().parse_args(arguments).command
