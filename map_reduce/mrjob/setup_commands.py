@@ -19,13 +19,12 @@ import shlex
 import site
 import subprocess
 import sys
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob.util import expand_path
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import processes, refuse_on_windows
 from map_reduce.system.files import lock_file
 
 SHELL = "/bin/sh -e"
@@ -152,4 +151,4 @@ def adopt_environment(variables: Mapping[str, str]) -> None:
     paths = variables.get("PYTHONPATH", "").split(os.pathsep)
     sys.path[:0] = [path for path in paths if path and path not in sys.path]
     os.environ.update(variables)
-    time.tzset()
+    processes.apply_time_zone()

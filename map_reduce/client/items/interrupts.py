@@ -6,13 +6,14 @@ because ``asyncio.run`` and others install their own only if they find the defau
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import sys
 import threading
 import time
 from contextlib import suppress
+
+from map_reduce.system import processes
 
 
 class _SignalCounter:
@@ -61,8 +62,7 @@ class _SignalCounter:
 
 
 CTRL_C = _SignalCounter()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=CTRL_C.forget)
+processes.at_fork(after_in_child=CTRL_C.forget)
 
 
 def has_default_handler() -> bool:
