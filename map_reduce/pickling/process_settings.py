@@ -577,9 +577,9 @@ def _make_handler(
     if stream in _STREAMS:
         handler = logging.StreamHandler(getattr(sys, stream))
     else:
-        from logging.handlers import WatchedFileHandler  # the script can rename it when it is full
+        from map_reduce.pickling.shared_log import SharedLogHandler
 
-        handler = WatchedFileHandler(stream, encoding="utf-8", delay=True)
+        handler = SharedLogHandler(stream, encoding="utf-8", delay=True)
     handler.setLevel(level)
     _add_filters(handler, filters)
     if line is not None:

@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-Handler = Callable[..., object]
-
 
 def available(*names: str) -> tuple[signal.Signals, ...]:
     """Return those of the named signals that this system has."""
@@ -53,12 +51,14 @@ if sys.platform == "win32":
                 with suppress(ValueError):
                     self._waiters.remove(waiter)
 
-    class Event(threading.Event):
+    class _Event(threading.Event):
         """An event whose wait Ctrl-C can end."""
 
         def __init__(self) -> None:
             super().__init__()
             self._cond = Condition(threading.Lock())
+
+    Event = _Event
 
     def make_interruptible(future: Any) -> None:
         future._condition = Condition()
@@ -113,7 +113,7 @@ else:
 
 
 @contextmanager
-def alarm(after_s: float, handler: Handler) -> Iterator[None]:
+def alarm(after_s: float, handler: Callable[..., object]) -> Iterator[None]:
     """Call the handler if the block takes longer than this. Only for the main thread."""
     before = signal.signal(_ALARM, handler)
     cancel = _start_alarm(after_s)

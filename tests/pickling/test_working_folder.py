@@ -8,9 +8,9 @@ from urllib.error import HTTPError
 
 import pytest
 
-from map_reduce.pickling import working_folder
 from map_reduce.pickling.process_state import ProcessState
 from map_reduce.pickling.working_folder import enter_folder, stamp_folder
+from map_reduce.system import machine
 
 
 @pytest.fixture
@@ -19,19 +19,17 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
     monkeypatch.setenv("PWD", "/")
-    working_folder._find_server.cache_clear()
+    machine.find_file_server.cache_clear()
     yield tmp_path / "project"
-    working_folder._find_server.cache_clear()
+    machine.find_file_server.cache_clear()
 
 
 def become_machine(monkeypatch, boot, file_system):
     device = os.stat(os.curdir).st_dev
     mounts = f"36 35 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - {file_system} rw\n"
     files = {"mountinfo": mounts, "boot_id": boot}
-    monkeypatch.setattr(
-        working_folder, "_read_system_file", lambda path: files[os.path.basename(path)]
-    )
-    working_folder._find_server.cache_clear()
+    monkeypatch.setattr(machine, "_read_system_file", lambda path: files[os.path.basename(path)])
+    machine.find_file_server.cache_clear()
 
 
 def test_a_folder_is_entered_although_its_files_have_changed(project):

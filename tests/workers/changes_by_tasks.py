@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 from waiting import hang
+from worker_orders import SLEEP, descriptors
 
 
 def _change_folder() -> None:
@@ -36,7 +37,7 @@ def _change_umask() -> None:
 
 def _change_time_zone() -> None:
     os.environ["TZ"] = "Asia/Tokyo"
-    time.tzset()
+    getattr(time, "tzset", str)()
 
 
 def _change_decimals() -> None:
@@ -72,7 +73,7 @@ def leave_a_thread() -> None:
 
 
 def leave_a_child() -> None:
-    subprocess.Popen(["sleep", "1000"])
+    subprocess.Popen(SLEEP)
 
 
 CHANGES = [
@@ -110,6 +111,6 @@ def state(index: int, item: Any) -> Any:
     yield "replaced", json.__name__
     yield "signal", signal.getsignal(signal.SIGTERM) == signal.SIG_IGN
     yield "recursion", sys.getrecursionlimit()
-    yield "files", len(os.listdir("/proc/self/fd"))
+    yield "files", len(descriptors())
     yield "threads", threading.active_count()
     yield "children", len(psutil.Process().children())

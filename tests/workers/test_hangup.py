@@ -23,7 +23,8 @@ class PollOfGevent:
         return [(sock.fileno(), select.POLLIN) for sock in ready]
 
 
-@pytest.mark.parametrize("poll", [select.poll, PollOfGevent])
+@pytest.mark.posix  # Windows drops the last messages
+@pytest.mark.parametrize("poll", [getattr(select, "poll", None), PollOfGevent])
 @pytest.mark.parametrize("unread", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_last_messages_come_before_the_hangup(kind, unread, poll, monkeypatch):

@@ -241,11 +241,11 @@ def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(st
 
 
 SCORES = """
-from map_reduce.workers.child.worker import _raise_oom_score
+from map_reduce.system.machine import raise_oom_score
 path = "/proc/self/oom_score_adj"
 with open(path, "w") as file:
     file.write("900")
-_raise_oom_score()
+raise_oom_score()
 with open(path) as file:
     print(file.read(), end="")
 """

@@ -137,7 +137,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         monkeypatch.setattr(spawner, "PRELOADED_SERVERS_MAX", 1)
         eventually(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
-        monkeypatch.setattr(forkserver_client, "_installed_at", lambda: "a package was updated")
+        monkeypatch.setattr(forkserver_client, "installed_at", lambda: "a package was updated")
         assert not is_ahead(b"two", "2")
 
 

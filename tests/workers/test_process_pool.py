@@ -25,6 +25,7 @@ from worker_orders import (
     files_in,
     forever,
     kill_idle,
+    kill_self,
     order,
     process_of,
     process_pool,
@@ -107,6 +108,7 @@ def test_an_order_larger_than_a_socket_takes_at_once(pool: ProcessWorkerPool) ->
     assert run(pool, lambda index, item: [(index, len(item))], [text]) == {0: [5_000_000]}
 
 
+@pytest.mark.linux
 def test_it_gives_way_to_daemons_in_time_and_in_memory(pool: ProcessWorkerPool) -> None:
     def ranks(index: int, item: Any) -> Any:
         with open("/proc/self/oom_score_adj") as file:
@@ -162,10 +164,6 @@ def _exit() -> None:
     os._exit(3)
 
 
-def _kill() -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
 def _crash() -> None:
     import ctypes
 
@@ -190,10 +188,15 @@ def _write_into_the_connection() -> None:
     ("die", "how"),
     [
         (_exit, "exited with status 3"),
-        (_kill, "killed by SIGKILL, as the kernel does when memory runs out"),
-        (_crash, "crashed with SIGSEGV"),
-        (_close_descriptors, "closed file descriptors that it had not opened"),
-        (_write_into_the_connection, "sent an invalid message"),
+        *(
+            pytest.param(*case, marks=pytest.mark.posix)
+            for case in (
+                (kill_self, "killed by SIGKILL, as the kernel does when memory runs out"),
+                (_crash, "crashed with SIGSEGV"),
+                (_close_descriptors, "closed file descriptors that it had not opened"),
+                (_write_into_the_connection, "sent an invalid message"),
+            )
+        ),
     ],
 )
 def test_a_death_is_an_outcome_in_words(
@@ -226,7 +229,7 @@ def test_a_traced_attempt_names_the_exact_record_it_died_at(
     [
         (_exit, "WorkerDiedError", True),
         (lambda: os.kill(os.getpid(), signal.SIGSEGV), "WorkerDiedError", True),
-        (lambda: os.kill(os.getpid(), signal.SIGKILL), "WorkerDiedError", False),
+        (kill_self, "WorkerDiedError", False),
         (forever, "TaskTimeoutError", True),
     ],
     ids=["exit", "crash", "kill", "forever"],
@@ -267,6 +270,7 @@ def test_no_record_is_blamed_for_a_death_between_records(pool: ProcessWorkerPool
     assert failed.suspect is None
 
 
+@pytest.mark.posix
 def test_a_death_is_seen_though_a_forked_child_lives_on(
     pool: ProcessWorkerPool, gate: Gate
 ) -> None:
@@ -338,6 +342,7 @@ def test_closing_kills_what_runs(scratch: Path, gate: Gate, then: Callable[[], A
     assert ends.is_empty
 
 
+@pytest.mark.posix
 def test_closing_kills_a_process_that_is_suspended(scratch: Path) -> None:
     with process_pool(scratch) as pool:
         os.kill(process_of(pool), signal.SIGSTOP)
@@ -392,13 +397,13 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
     is_starting, is_wanted, starters = threading.Event(), threading.Event(), []
     begin, for_a_slot = handle.WorkerHandle.__init__, idle.IdleWorkers.start
 
-    def slowly(child: handle.WorkerHandle, *given: Any) -> None:
+    def slowly(child: handle.WorkerHandle, *given: Any, **named: Any) -> None:
         starters.append(threading.current_thread().name)
         is_starting.set()
         assert is_wanted.wait(WAIT_S)
         if fails and len(starters) == 1:
             raise OSError("too many open files")
-        begin(child, *given)
+        begin(child, *given, **named)
 
     def recording_start(*given: Any) -> handle.WorkerHandle:
         is_wanted.set()

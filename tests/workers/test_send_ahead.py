@@ -20,6 +20,7 @@ from worker_orders import (
     SlotClock,
     process_of,
     process_pool,
+    read_gate,
     result_of,
     run,
     start,
@@ -56,8 +57,7 @@ def held(gate: Gate, way_on: Gate, then: Callable[[], Any] = list) -> Callable[[
     def hold(index: int, item: Any) -> Any:
         with open(here, "w") as file:
             file.write(str(os.getpid()))
-        with open(on) as file:
-            file.read()
+        read_gate(on)
         then()
         return [("pid", os.getpid())]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import resource
 import socket
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,9 @@ from worker_orders import order, process_pool, run, start
 from map_reduce.messages import Failed
 from map_reduce.workers.confinement import Limits
 from map_reduce.workers.interpreter import without_secrets
+
+if os.name == "posix":
+    import resource
 
 pytestmark = pytest.mark.long
 
@@ -68,7 +70,7 @@ def _descriptors(index: int, item: Any) -> Any:
             continue  # that of the listing itself
 
 
-@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc")
+@pytest.mark.linux
 def test_user_code_does_not_see_what_its_node_has_open(scratch: Path, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("x")
@@ -107,6 +109,7 @@ def _open_much(index: int, item: Any) -> Any:
     return [(len(kept), 1)]
 
 
+@pytest.mark.posix
 def test_limits_hold_and_an_error_says_which(scratch: Path, tmp_path: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=100, file_mb_max=1)) as pool:
         seen = run(pool, _limits, ["x"])
@@ -120,6 +123,7 @@ def test_limits_hold_and_an_error_says_which(scratch: Path, tmp_path: Path) -> N
         assert run(pool, _limits, ["x"]) == seen
 
 
+@pytest.mark.posix
 def test_open_files_can_be_limited_by_the_system_alone(scratch: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=0)) as pool:
         (_, (soft, hard), _) = run(pool, _limits, ["x"])["limits"]
@@ -127,7 +131,8 @@ def test_open_files_can_be_limited_by_the_system_alone(scratch: Path) -> None:
     assert soft == hard or soft >= 4096
 
 
-@pytest.mark.skipif(os.getuid() == 0, reason="root may raise its limits")
+@pytest.mark.skipif(os.name == "posix" and os.getuid() == 0, reason="root may raise its limits")
+@pytest.mark.posix
 def test_user_code_cannot_raise_its_limits(scratch: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=100)) as pool:
         outcome = start(pool, order(_raise_limits, ["x"])).outcome()

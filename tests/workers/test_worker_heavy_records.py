@@ -19,6 +19,7 @@ from worker_orders import (
     forever,
     order,
     process_pool,
+    read_gate,
     start,
 )
 
@@ -43,7 +44,7 @@ def test_records_behind_a_heavy_one_are_given_back_while_it_is_mapped(
     path = gate.path
 
     def heavy(index: int, item: Any) -> Any:
-        Path(path).read_text()
+        read_gate(path)
         return [(index, item)]
 
     rests: SimpleQueue[Rest] = SimpleQueue()
@@ -91,7 +92,7 @@ def test_one_part_of_a_split_is_stopped_without_the_other(scratch: Path, gate: G
     def waits(index: int, item: Any) -> Any:
         if index == 0:
             forever()
-        Path(path).read_text()
+        read_gate(path)
         return [(index, item)]
 
     with process_pool(scratch, slots=2) as pool:

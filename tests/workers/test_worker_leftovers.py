@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from changes_by_tasks import CHANGES, leave_a_child, leave_a_thread, state
-from worker_orders import order, process_of, process_pool, run, start, wait_until_gone
+from worker_orders import SLEEP, order, process_of, process_pool, run, start, wait_until_gone
 
 from map_reduce.messages import Checked
 from map_reduce.workers.child import leftovers
@@ -45,6 +45,7 @@ def test_changes_by_a_task_reach_the_next_task_of_its_job_and_no_other_job(
     assert run(pool, state, [0], job_id="after") == before
 
 
+@pytest.mark.posix
 def test_an_alarm_does_not_go_off_in_the_next_task(pool: ProcessWorkerPool) -> None:
     def set_an_alarm(index: int, item: Any) -> Any:
         signal.setitimer(signal.ITIMER_REAL, 300)
@@ -57,6 +58,7 @@ def test_an_alarm_does_not_go_off_in_the_next_task(pool: ProcessWorkerPool) -> N
     assert run(pool, left, [0], together=True) == {"alarm": [(0.0, 0.0)]}
 
 
+@pytest.mark.posix
 def test_a_child_that_was_not_waited_for_is_left_to_its_parent(pool: ProcessWorkerPool) -> None:
     def begin(index: int, item: Any) -> Any:
         sys.child = subprocess.Popen(["sh", "-c", "exit 7"])  # type: ignore[attr-defined]
@@ -102,7 +104,7 @@ def _leave_children() -> None:
         _close_descriptor_1,
         _leave_files_open,
         _leave_threads,
-        _leave_children,
+        pytest.param(_leave_children, marks=pytest.mark.linux),  # others count only at times
     ],
 )
 def test_a_process_is_replaced_where_what_was_left_is_in_the_way(
@@ -118,7 +120,7 @@ def test_the_processes_of_a_job_end_with_it_and_so_does_what_they_have_started(
     pool: ProcessWorkerPool,
 ) -> None:
     def start_one(index: int, item: Any) -> Any:
-        return [("child", subprocess.Popen(["sleep", "1000"]).pid)]
+        return [("child", subprocess.Popen(SLEEP).pid)]
 
     [child] = run(pool, start_one, [0], together=True)["child"]
     pid = process_of(pool)
@@ -137,6 +139,7 @@ def test_a_check_prepares_the_process_of_its_job(pool: ProcessWorkerPool) -> Non
     assert pids[0] == pids[1]
 
 
+@pytest.mark.posix
 def test_a_forked_child_that_comes_back_reports_nothing(pool: ProcessWorkerPool) -> None:
     def fork(index: int, item: Any) -> Any:
         child = os.fork()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -11,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from worker_orders import Ends, order, result_of
+from worker_orders import Ends, kill_self, order, result_of
 
 from map_reduce.messages import WrittenLine
 from map_reduce.messages.local_files import LocalInput
@@ -45,7 +44,7 @@ def test_output_errors_and_child_processes_are_captured_in_order(pool: ProcessWo
     def say(index: int, item: Any) -> Any:
         print("printed", "\udcff", "ä")
         print("warned", file=sys.stderr)
-        subprocess.run(["echo", "a child's"], check=True)
+        subprocess.run([sys.executable, "-Sc", 'print("a child\'s")'], check=True)
         sys.stdout.buffer.write(b"bytes\n")
         sys.stdout.flush()
         sys.stderr.write("10 %\r20 %\r100 %\n")
@@ -83,7 +82,7 @@ def test_the_last_lines_are_reported_with_the_failure(pool: ProcessWorkerPool, w
         if way == "exit":
             os._exit(3)
         if way == "kill":
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_self()
         raise ValueError
 
     ends, lines = written(pool, end, [0])

@@ -50,6 +50,7 @@ def test_a_node_that_is_killed_takes_its_workers_along(
         wait_until_gone(*workers)
 
 
+@pytest.mark.posix
 def test_a_fork_of_the_node_keeps_no_workers_alive(gate: Gate, scratch: Path) -> None:
     with node("without_the_lock", gate, scratch) as (process, workers):
         assert process.stdin is not None
@@ -65,6 +66,7 @@ def test_a_fork_of_the_node_keeps_no_workers_alive(gate: Gate, scratch: Path) ->
             os.kill(fork, signal.SIGKILL)
 
 
+@pytest.mark.posix
 def test_ctrl_c_does_not_reach_the_workers_and_close_ends_them(gate: Gate, scratch: Path) -> None:
     with node("forever", gate, scratch) as (process, workers):
         assert process.stdout is not None

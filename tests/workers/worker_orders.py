@@ -201,7 +201,7 @@ def kill_idle(pool: ProcessWorkerPool) -> int:
     """Kill the process that :func:`process_of` would tell of next, and wait for its end."""
     pid = process_of(pool)
     [child] = [child for child in pool._idle._assigned if child.pid == pid]
-    os.kill(pid, signal.SIGKILL)
+    psutil.Process(pid).kill()
     eventually(lambda: not child.is_alive())
     return pid
 
@@ -245,16 +245,44 @@ class SlotClock:
 
 
 class Gate:
-    """A named pipe by which a test and user code in another process wait for each other."""
+    """A named pipe by which a test and user code in another process wait for each other. On
+    Windows it is a file, and only the reader waits."""
 
     def __init__(self, path: Path | str) -> None:
         self.path = str(path)
-        if not os.path.exists(self.path):
+        if hasattr(os, "mkfifo") and not os.path.exists(self.path):
             os.mkfifo(self.path)
 
     def wait(self) -> str:
         """What the user code wrote, once it has (with :func:`pass_gate`)."""
-        return Path(self.path).read_text()
+        return read_gate(self.path)
+
+
+def read_gate(path: str) -> str:
+    """Wait until the other side has written to the gate."""
+    if hasattr(os, "mkfifo"):
+        return Path(path).read_text()
+
+    def take() -> bool:
+        with contextlib.suppress(FileNotFoundError, PermissionError):  # the writer has it open
+            os.replace(path, f"{path}.read")
+            return True
+        return False
+
+    eventually(take)
+    return Path(f"{path}.read").read_text()
+
+
+SLEEP = (
+    ["sleep", "1000"]
+    if os.name == "posix"
+    else [sys.executable, "-Sc", "import time; time.sleep(1000)"]
+)
+
+
+def kill_self() -> None:
+    """End as if another program had killed this process."""
+    os.kill(os.getpid(), getattr(signal, "SIGKILL", 1))
 
 
 def telling(gate: Gate, then: Callable[[], Any]) -> Callable[[int, Any], Any]:
@@ -280,12 +308,17 @@ def without_the_lock() -> None:
 
 
 def waiting_for_a_child() -> None:
-    subprocess.run(["sleep", "1000"], check=True)
+    subprocess.run(SLEEP, check=True)
 
 
 def descriptors() -> set[str]:
     """The open files of this process."""
     found = set()
+    if sys.platform != "linux":
+        for number in range(3, 256):  # pytest swaps the first ones
+            with contextlib.suppress(OSError):
+                found.add(f"{number} {os.fstat(number).st_ino}")
+        return found
     for entry in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # the listing's own is closed by now
             found.add(f"{entry} {os.readlink(f'/proc/self/fd/{entry}')}")

@@ -6,17 +6,13 @@ whatever way, and then kills all processes of the job.
 
 from __future__ import annotations
 
-import sys
-
-if sys.platform != "win32":
-    raise ImportError("this module is for Windows")
-
 import ctypes
 import msvcrt
 import nt
 import os
 import select
 import socket
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from ctypes import wintypes
@@ -24,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+assert sys.platform == "win32"
 
 READABLE, WRITABLE = 1, 4
 

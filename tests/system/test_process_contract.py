@@ -1,0 +1,160 @@
+"""What workers need of every system: waits, clocks, interrupts and the measurement of memory."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from concurrent.futures import Future
+from contextlib import closing
+
+import pytest
+from waiting import eventually
+
+from map_reduce import ServerInterface, system
+from map_reduce.cli.entry_point import main
+from map_reduce.cli.exit_status import EXIT_USAGE
+from map_reduce.errors import ConfigError
+from map_reduce.system import machine, machine_load, memory_limits, processes, signals
+
+LARGE = 64 << 20
+
+
+def test_a_poller_tells_what_is_ready():
+    ours, theirs = processes.socket_pair()
+    with ours, theirs, closing(processes.Wakeup()) as wakeup:
+        poller = processes.new_poller()
+        poller.register(ours, processes.READABLE)
+        poller.register(wakeup, processes.READABLE)
+        assert poller.poll(0) == []
+        wakeup.wake()
+        assert [number for number, _ in poller.poll(None)] == [wakeup.fileno()]
+        wakeup.clear()
+        theirs.send(b"!")
+        assert [number for number, _ in poller.poll(None)] == [ours.fileno()]
+
+
+def test_reading_output_leaves_the_writer_alone_and_no_file_behind(tmp_path):
+    reading = processes.create_output(tmp_path / "output")
+    writing = processes.open_output(tmp_path / "output")
+    os.write(writing, b"a\nb\x1a")
+    assert processes.read_output(reading, 1, 0) == b"a"
+    os.write(writing, b"c")
+    os.close(writing)
+    assert processes.read_output(reading, 100, 1) == b"\nb\x1ac"
+    os.close(reading)
+    assert os.listdir(tmp_path) == []
+
+
+def test_a_file_that_is_made_appending_keeps_the_lines_of_others(tmp_path):
+    with open(tmp_path / "log", "wb", 0) as own, open(tmp_path / "log", "ab", 0) as other:
+        processes.make_appending(own.fileno())
+        other.write(b"first\n")
+        own.write(b"second\n")
+    assert (tmp_path / "log").read_bytes() == b"first\nsecond\n"
+
+
+def test_the_clock_counts_seconds():
+    before_s, began_s = processes.awake_s(), time.monotonic()
+    eventually(lambda: processes.awake_s() > before_s + 0.1)
+    assert time.monotonic() > began_s + 0.05
+
+
+def test_the_first_environment_lacks_what_was_set_later(monkeypatch):
+    monkeypatch.setenv("SET_BY_THE_SCRIPT", "1")
+    first = processes.initial_environment()
+    assert "PATH" in first
+    assert "SET_BY_THE_SCRIPT" not in first
+
+
+@pytest.mark.posix
+def test_the_umask_is_read():
+    before = os.umask(0o027)
+    try:
+        assert processes.read_umask() == 0o027
+    finally:
+        os.umask(before)
+
+
+def test_an_alarm_interrupts_its_block():
+    def ring(*_):
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError), signals.alarm(0.01, ring):
+        eventually(bool)
+
+
+def wait_for_a_future():
+    signals.make_interruptible(future := Future())
+    future.result()
+
+
+@pytest.mark.parametrize("wait", [lambda: signals.Event().wait(), wait_for_a_future])
+def test_ctrl_c_ends_a_wait(wait):
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    timer = threading.Timer(0.05, signals.interrupt_main, (threading.get_ident(), signal.SIGINT))
+    try:
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012  it can come before the wait
+            timer.start()
+            wait()
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+def test_an_event_is_awaited_until_it_is_set():
+    event = signals.Event()
+    assert not event.wait(0.15)
+    threading.Timer(0.15, event.set).start()
+    assert event.wait()
+
+
+@pytest.mark.parametrize("has_proc", [True, False])
+def test_large_values_count_with_their_size(has_proc, monkeypatch):
+    if not has_proc:
+        monkeypatch.setattr(machine, "PROC", os.devnull)
+        monkeypatch.setattr(machine, "STATM", f"{os.devnull}/statm")
+    probes = machine.find_memory_probe(), lambda: machine.read_process_memory(os.getpid())
+    before = [probe() for probe in probes]
+    value = b"x" * LARGE
+    for probe, earlier in zip(probes, before, strict=True):
+        assert len(value) / 2 < probe() - earlier < 2 * len(value)
+
+
+def test_the_machine_tells_its_memory_and_load():
+    load = machine_load.LoadMeter().measure()
+    assert 0 < load.memory_used_bytes < load.memory_bytes
+    assert 0 <= load.processors_busy <= load.processors
+    assert machine.memory_bytes() > LARGE
+
+
+def test_a_limit_of_memory_holds_without_the_kernel():
+    bound = memory_limits._MeasuredBound(16, machine.read_process_memory(os.getpid()))
+
+    def exceed():
+        value = b"x" * LARGE
+        bound.check()
+        return eventually(lambda: not value)
+
+    before = signal.signal(signals.INTERRUPT, lambda *_: bound.raise_if_exceeded())
+    try:
+        with bound:
+            bound.check()
+            with pytest.raises(MemoryError):
+                exceed()
+    finally:
+        signal.signal(signals.INTERRUPT, before)
+
+
+@pytest.mark.parametrize("command", ["node", "cluster", "up", "use host:1", "stop"])
+def test_commands_for_clusters_are_refused_on_windows(command, monkeypatch, capsys):
+    monkeypatch.setattr(system, "IS_WINDOWS", True)
+    assert main(command.split()) == EXIT_USAGE
+    assert "Use WSL" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1:1", "dask", "ray"])
+def test_clusters_and_engines_are_refused_on_windows(address, monkeypatch):
+    monkeypatch.setattr(system, "IS_WINDOWS", True)
+    with pytest.raises(ConfigError, match="Use WSL"):
+        ServerInterface(address)

@@ -1,0 +1,64 @@
+"""Without a fork server, a script's workers start ahead and import its packages."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+from waiting import eventually
+from worker_orders import forever, order, process_pool, run, spare_pids, start, telling
+
+from map_reduce.workers.pool import spawner
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def no_fork_server(monkeypatch):
+    monkeypatch.setattr(spawner, "HAS_FORK_SERVER", False)
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Makes a package ``large`` with this code, which the script seems to have imported."""
+
+    def write(code):
+        (tmp_path / "large.py").write_text(code)
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.setitem(sys.modules, "large", sys)
+
+    return write
+
+
+def has_it(index, item):
+    return [("has it", "large" in sys.modules)]
+
+
+def prepare(pool):
+    pool._spawner.preload(["large"])
+    pool.expect()
+    eventually(lambda: pool._idle._spares)
+
+
+def test_the_next_workers_start_while_all_slots_are_at_work(scratch, gate):
+    with process_pool(scratch, slots=2, warm=2) as pool:
+        for task in range(2):
+            start(pool, order(telling(gate, forever), [0], task=task))
+            gate.wait()
+        assert len(spare_pids(pool)) == 2
+
+
+def test_a_spare_worker_has_the_packages_of_the_script(scratch, install):
+    install("")
+    with process_pool(scratch, warm=0, in_script=True) as pool:
+        prepare(pool)
+        spare_pids(pool)
+        assert run(pool, has_it, [0]) == {"has it": [True]}
+
+
+@pytest.mark.parametrize("code", ["import time; time.sleep(1000)", "import os; os._exit(7)"])
+def test_a_package_that_hangs_or_crashes_stops_no_job_that_does_not_need_it(scratch, install, code):
+    install(code)
+    with process_pool(scratch, warm=0, in_script=True) as pool:
+        prepare(pool)
+        assert run(pool, has_it, [0]) == {"has it": [False]}
