@@ -90,7 +90,7 @@ from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.modules import UsedModules
-from map_reduce.util.user_name import user_name
+from map_reduce.system.names import user_name
 from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:

@@ -33,8 +33,8 @@ from map_reduce.messages import (
     WatchJobs,
 )
 from map_reduce.messages.timeouts import INQUIRE_S
+from map_reduce.system.names import user_name
 from map_reduce.transport.batching import answer_each
-from map_reduce.util.user_name import user_name
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
 """The handler for each kind of request. It returns the answer; in the simulators, a handler that

@@ -8,7 +8,7 @@ from map_reduce.loops.lender import Lender
 from map_reduce.messages import CancelJob, Done, GetJob, GetTasks, Message, ReleaseJob
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.job_handlers import RequestTable
-from map_reduce.util.user_name import user_name
+from map_reduce.system.names import user_name
 
 
 def with_loops(jobs: RequestTable, lender: Lender, me: Member) -> RequestTable:

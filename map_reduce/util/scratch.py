@@ -56,9 +56,6 @@ def copy_file(file: Path, to: Path) -> None:
     shutil.copyfile(file, to)
 
 
-remove = remove_tree
-
-
 @contextlib.contextmanager
 def temporary_path() -> Iterator[str]:
     """Yield the path of a new, private file, which is not open. It is deleted at the end, but stays

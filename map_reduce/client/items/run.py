@@ -34,7 +34,7 @@ from map_reduce.messages.work import Failure
 from map_reduce.pickling.results import read_result_lists
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
-from map_reduce.util.user_name import user_name
+from map_reduce.system.names import user_name
 
 INLINE_BYTES_MAX = 4 << 10
 """A larger batch is a file on its node, which all attempts at its items read."""

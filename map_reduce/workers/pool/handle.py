@@ -10,7 +10,7 @@ from pathlib import Path
 
 from map_reduce.errors import ProtocolError
 from map_reduce.system import processes
-from map_reduce.util.scratch import remove
+from map_reduce.system.files import remove_tree
 from map_reduce.workers.capture import stdout_path
 from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
 from map_reduce.workers.frames import (
@@ -248,7 +248,7 @@ class WorkerHandle:
         os.close(self._output_file)
         self.output.close()
         if self._folder is not None:
-            remove(self._folder)
+            remove_tree(self._folder)
         if by_itself and status is not None:
             self.killed = processes.was_killed(status)
             if process.oom_kill:
