@@ -108,7 +108,7 @@ def test_an_output_that_does_not_fit_on_the_disk_leaves_nothing_there(
     output = tmp_path / "output"
     output.write_bytes(b"bytes")
     blocks = DiskBlockStore(tmp_path / "data", temporary=False)
-    monkeypatch.setattr(Path, "rename", on_another_disk)
+    monkeypatch.setattr(os, "replace", on_another_disk)
     monkeypatch.setattr(shutil, "copyfile", is_full)
     with pytest.raises(OSError, match="No space left"):
         blocks.adopt_file(BlockRef("job/map/0.0", 5, b""), output)
@@ -145,7 +145,7 @@ def test_an_output_from_another_disk_leaves_the_space_that_a_node_keeps_free(
     data = tmp_path / "data"
     blocks = DiskBlockStore(data, temporary=False, keep_mb=shutil.disk_usage(tmp_path).total >> 20)
     monkeypatch.setattr(disk_space, "KEEP_SHARE_MAX", 1.0)
-    monkeypatch.setattr(Path, "rename", on_another_disk)
+    monkeypatch.setattr(os, "replace", on_another_disk)
     with pytest.raises(OSError, match="do not fit on the disk"):
         blocks.adopt_file(BlockRef("job/map/0.0", 5, b""), output)
 

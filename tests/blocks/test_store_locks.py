@@ -48,15 +48,15 @@ def test_space_for_a_file_from_another_file_system_is_reserved_with_the_lock_hel
 ):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     guard_calls(store, store._lock, "_reserve")
-    far, rename = tmp_path / "far", Path.rename
+    far, rename = tmp_path / "far", os.replace
     far.write_bytes(b"hello")
 
     def only_nearby(path, target):
-        if path == far:
+        if Path(path) == far:
             raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
         return rename(path, target)
 
-    monkeypatch.setattr(Path, "rename", only_nearby)
+    monkeypatch.setattr(os, "replace", only_nearby)
     store.adopt_file(block("job/a", b"hello"), far)
     assert store.read("job/a", 0, 9) == (b"hello", 5)
     assert not far.exists()

@@ -1,12 +1,12 @@
 """The cache folder with damage, little room and other processes; and its commands."""
 
-import fcntl
 import json
 import os
 import queue
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -21,6 +21,8 @@ from map_reduce.cli.parser import build_parser
 from map_reduce.errors import ConfigError
 from map_reduce.job import Cache
 from map_reduce.messages.cache import derive_key
+from map_reduce.system.files import allocated_bytes, lock_file
+from map_reduce.system.paths import long_folder
 
 A, B = map(derive_key, "ab")
 
@@ -44,9 +46,10 @@ def put(store, folder, key, data=b"data", label="job"):
 
 
 def disk_bytes(folder):
-    return sum(path.stat().st_blocks * 512 for path in (folder / "entries-1/keys").rglob("*"))
+    return sum(allocated_bytes(path.stat()) for path in (folder / "entries-1/keys").rglob("*"))
 
 
+@pytest.mark.posix  # modes
 def test_only_its_user_can_read_it(folder):
     store = FolderStore(folder, 1)
     assert store.find([A]) == {}
@@ -55,6 +58,7 @@ def test_only_its_user_can_read_it(folder):
     assert {path.stat().st_mode & 0o777 for path in [folder, *folder.rglob("*")]} == {0o700, 0o600}
 
 
+@pytest.mark.posix  # modes and owners
 @pytest.mark.parametrize("problem", ["can write to it", "belongs to another user"])
 def test_a_folder_of_others_is_refused_with_one_warning(folder, problem, caplog, monkeypatch):
     store = FolderStore(folder, 1)
@@ -94,7 +98,7 @@ def test_entries_and_their_names_reach_the_disk_even_after_an_error(folder, monk
         raise FileNotFoundError
 
     monkeypatch.setattr(delayed_sync, "sync_path", sync_path)
-    store, keys = FolderStore(folder, 1), folder / "entries-1/keys"
+    store, keys = FolderStore(folder, 1), Path(long_folder(folder), "entries-1/keys")
     for key in (A, B):
         put(store, folder, key)
         missing = {keys / key / "n", keys / key, keys}
@@ -108,7 +112,7 @@ def test_leftovers_go_but_running_work_stays(folder):
     for name in ("killed", "running"):
         (new / name).write_bytes(b"half")
     with open(new / "running") as running:
-        fcntl.flock(running, fcntl.LOCK_EX)
+        lock_file(running.fileno())
         put(FolderStore(folder, 1), folder, B)
     assert os.listdir(new) == ["running"]
 

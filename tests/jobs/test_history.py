@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -50,6 +49,7 @@ from map_reduce.messages import (
     Tally,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.system.files import read_at
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 
@@ -137,15 +137,14 @@ def test_a_script_does_not_read_a_long_history_to_add_a_line(
     size_bytes = (tmp_path / CURRENT_FILE).stat().st_size
     assert size_bytes > 1000 * LINE_BYTES_MIN  # so it could be full
     read_bytes = 0
-    pread = os.pread
 
     def counted(descriptor: int, length_bytes: int, offset: int) -> bytes:
         nonlocal read_bytes
-        data = pread(descriptor, length_bytes, offset)
+        data = read_at(descriptor, length_bytes, offset)
         read_bytes += len(data)
         return data
 
-    monkeypatch.setattr(os, "pread", counted)
+    monkeypatch.setattr("map_reduce.jobs.history.store.read_at", counted)
     scripts = 50
     for number in range(scripts):
         history(tmp_path, jobs_max=1000).note(job(900 + number))

@@ -203,8 +203,8 @@ def test_a_file_that_is_not_what_was_meant_is_not_read(nodes_at, wrong):
 def test_a_file_of_another_user_is_not_read(nodes_at, monkeypatch):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE)]
-    mine = os.getuid()
-    monkeypatch.setattr(os, "getuid", lambda: mine + 1)
+    mine = os.geteuid()
+    monkeypatch.setattr(os, "geteuid", lambda: mine + 1)
     assert contents(nodes.fetch(sources)) == expected(sources)
     assert GetRanges in nodes.asked
 

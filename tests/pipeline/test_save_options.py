@@ -9,7 +9,6 @@ from datetime import date
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -147,17 +146,17 @@ def test_append_neither_replaces_nor_marks_the_files_of_others(server, tmp_path)
 @pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypatch, is_killed):
-    out, rename = tmp_path / "out", Path.rename
+    out, rename = tmp_path / "out", os.replace
     in_two_tasks(server, ROWS).save(out)
     before = contents(out)
 
-    def interrupt(path: Path, target: Path) -> Path:
-        if target.name == "part-00003.jsonl":
+    def interrupt(path: Path, target: Path) -> None:
+        if Path(target).name == "part-00003.jsonl":
             raise KeyboardInterrupt
         return rename(path, target)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "rename", interrupt)
+        patch.setattr(os, "replace", interrupt)
         if is_killed:
             patch.setattr(FolderDestination, "_clean_up", lambda *_: None)
         with pytest.raises(KeyboardInterrupt):
@@ -224,13 +223,12 @@ def test_append_does_not_harm_earlier_files(server, tmp_path, first, second, new
 def test_overwrite_keeps_the_earlier_files_until_the_disk_has_the_new_ones(
     server, tmp_path, monkeypatch
 ):
-    def fail(descriptor):
+    def fail(path):
         raise OSError(5, "Input/output error")
 
     [path] = server.read(["old"]).save(tmp_path / "out.txt")
     before = path.read_bytes()
-    monkeypatch.setattr("map_reduce.client.results.folder.os", SimpleNamespace(**vars(os)))
-    monkeypatch.setattr("map_reduce.client.results.folder.os.fsync", fail)
+    monkeypatch.setattr("map_reduce.client.results.folder.sync_path", fail)
     with pytest.raises(OutputError, match="Input/output error"):
         server.read(["new"]).save(path.parent, mode="overwrite")
     assert [file.read_bytes() for file in path.parent.iterdir()] == [before]

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from map_reduce.util import fs
-from map_reduce.util.scratch import PREFIX, ScratchFolder
+from map_reduce.system.files import lock_file
+from map_reduce.util.scratch import PREFIX, ScratchFolder, remove_abandoned
 
 
 @pytest.fixture
@@ -48,18 +48,16 @@ def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
     scratch.close()
 
 
-def test_a_folder_is_never_seen_without_its_lock(temporary, monkeypatch):
-    looked = []
-    lock = fs.fcntl.flock
+def test_a_folder_is_not_taken_for_abandoned_before_it_is_locked(temporary, monkeypatch):
+    def sweep_and_lock(descriptor):
+        monkeypatch.setattr("map_reduce.util.scratch.lock_file", lock_file)
+        remove_abandoned()
+        lock_file(descriptor)
 
-    def look_and_lock(file, how):
-        if how == fs.fcntl.LOCK_EX:  # a new folder's own lock, not a sweep's
-            looked.append([path.name.startswith(PREFIX) for path in temporary.iterdir()])
-        lock(file, how)
-
-    monkeypatch.setattr(fs.fcntl, "flock", look_and_lock)
-    ScratchFolder().close()
-    assert looked == [[False]]
+    monkeypatch.setattr("map_reduce.util.scratch.lock_file", sweep_and_lock)
+    scratch = ScratchFolder()
+    assert list(temporary.iterdir()) == [scratch.path]
+    scratch.close()
 
 
 def test_folders_of_others_are_not_touched(temporary):

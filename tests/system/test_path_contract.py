@@ -1,0 +1,71 @@
+"""What ``system.paths`` promises. The rules of Windows and macOS are tested on every system."""
+
+import ntpath
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from map_reduce.client.inputs.finding import local_search
+from map_reduce.client.results.save import file_name
+from map_reduce.readers.tables.partition_columns import name_partition_folder
+from map_reduce.system import paths
+
+
+@pytest.fixture
+def windows(monkeypatch):
+    monkeypatch.setattr(paths, "IS_WINDOWS", True)
+    monkeypatch.setattr(paths, "os", SimpleNamespace(path=ntpath, fspath=os.fspath))
+
+
+@pytest.mark.usefixtures("windows")
+@pytest.mark.parametrize(
+    ("native", "long", "root"),
+    [
+        (r"C:\data\a", r"\\?\C:\data\a", "C:/"),
+        (r"\\host\share\data\a", r"\\?\UNC\host\share\data\a", "//host/share/"),
+    ],
+)
+def test_drives_and_shares(native, long, root):
+    path = paths.with_slashes(native)
+    assert paths.split_root(path) == (root, "data/a")
+    assert paths.long_folder(path) == paths.long_folder(long) == long
+    assert paths.with_slashes(long) == path == paths.long_form(path)
+    assert paths.long_form(f"{path}/{'x' * 250}") == f"{long}\\{'x' * 250}"
+    assert paths.join_path(path, "b") == f"{path}/b"
+
+
+@pytest.mark.usefixtures("windows")
+def test_an_address_can_have_a_drive():
+    assert paths.path_in_address("/C:/a") == paths.path_in_address("C:\\a") == "C:/a"
+    assert paths.path_in_address("host/a") == ""
+
+
+@pytest.mark.usefixtures("windows")
+def test_saved_files_get_no_name_that_windows_reserves():
+    assert [*map(file_name, ["NUL", "con.txt", "conga"])] == ["%4EUL", "%63on.txt", "conga"]
+    assert name_partition_folder.__wrapped__("firm", "Inc.") == "firm=Inc%2E/"
+
+
+@pytest.mark.posix
+def test_other_systems_keep_all_names():
+    assert paths.with_slashes("a\\b") == paths.long_folder("a\\b") == "a\\b"
+    assert file_name("NUL") == "NUL"
+    assert name_partition_folder("firm", "Inc.") == "firm=Inc./"
+
+
+def test_a_native_pattern_gives_paths_with_slashes(tmp_path):
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a" / "b.txt").touch()
+    found = local_search.expand_pattern(str(tmp_path / "**" / "*.txt"))
+    assert found == [(tmp_path / "a" / "b.txt").as_posix()]
+
+
+@pytest.mark.parametrize(
+    ("fold", "name", "pattern"), [(str.lower, "A.CSV", "a*.csv"), (paths._compose, "a\u0308", "ä*")]
+)
+def test_patterns_compare_names_as_their_system_does(tmp_path, monkeypatch, fold, name, pattern):
+    monkeypatch.setattr(local_search, "FOLD_NAME", fold)
+    (tmp_path / name).mkdir()
+    (tmp_path / name / name).touch()
+    assert len(local_search.expand_pattern(str(tmp_path / pattern / pattern))) == 1
