@@ -155,9 +155,9 @@ def _ask_psutil(pid: int) -> int:
 
 
 def _own_bytes(process: Any) -> int:
-    """Windows tells what is private, used or not. On macOS, mapped files count too."""
+    """On Windows, ``vms`` is the private memory, used or not. On macOS, mapped files count too."""
     memory = process.memory_info()
-    return int(min(memory.rss - getattr(memory, "shared", 0), getattr(memory, "private", math.inf)))
+    return int(min(memory.rss - getattr(memory, "shared", 0), memory.vms))
 
 
 def find_memory_probe() -> Callable[[], int] | None:
