@@ -37,7 +37,10 @@ def absolute_path(path: AnyPath) -> str:
 
 def real_path(path: AnyPath) -> str:
     """Return ``os.path.realpath`` with forward slashes."""
-    return with_slashes(os.path.realpath(long_form(path)))
+    try:
+        return with_slashes(os.path.realpath(long_form(path)))
+    except OSError:  # some drives of Windows cannot follow links
+        return absolute_path(path)
 
 
 def join_path(folder: str, *names: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -14,14 +13,14 @@ from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import OutputError
 from map_reduce.system.files import replace_file
-from map_reduce.system.paths import long_folder
+from map_reduce.system.paths import long_folder, real_path
 
 
 class LocalFile(FolderDestination):
     """A file of this machine. It is written in a hidden folder beside it, and then renamed."""
 
     def __init__(self, path: Path, *, overwrites: bool) -> None:
-        self._target = Path(long_folder(os.path.realpath(path)))
+        self._target = Path(long_folder(real_path(path)))
         super().__init__(self._target.parent / f".{self._target.name}.saving")
         self._shown = path
         self._overwrites = overwrites

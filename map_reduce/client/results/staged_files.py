@@ -95,7 +95,7 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
     local folders that were made for it are removed if they are empty.
     """
     folder = f"{destination}/.staging-{int(time.time())}-{os.urandom(12).hex()}"
-    missing = [] if is_address(folder) else list_missing_folders(Path(destination))
+    missing = [] if is_address(folder) else list_missing_folders(Path(long_folder(destination)))
     with contextlib.ExitStack() as undo, contextlib.ExitStack() as locks:
         undo.callback(_remove_if_empty, missing)
         try:

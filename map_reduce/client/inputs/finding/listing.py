@@ -30,6 +30,7 @@ from map_reduce.system.paths import (
     join_path,
     long_form,
     path_in_address,
+    real_path,
     with_slashes,
 )
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
@@ -180,7 +181,7 @@ def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | Stor
 def _identity(file: str | StoredFile) -> str:
     """Return a text that is equal for all ways to write the path or address of a file."""
     if isinstance(file, str):
-        return os.path.realpath(file)
+        return real_path(file)
     scheme, _, rest = file.address.partition("://")
     if scheme in WEB_SCHEMES:
         return f"{scheme}://{urllib.parse.unquote(rest, errors='surrogateescape')}"
@@ -195,7 +196,7 @@ def _match_local(path: str, format: TextFormat) -> _PathMatches:
     if is_table:
         from map_reduce.client.inputs.finding import local_tables  # late: few jobs need it
 
-        if os.path.isdir(folder):
+        if os.path.isdir(long_form(folder)):
             return _PathMatches(path, local_tables.list_table_folder(folder), is_listed=True)
     if parts := list_saved_parts(folder):
         return _PathMatches(path, parts, is_listed=True)

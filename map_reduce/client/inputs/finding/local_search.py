@@ -24,6 +24,7 @@ from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.paths import (
     FOLD_NAME,
+    absolute_path,
     join_path,
     long_folder,
     long_form,
@@ -187,9 +188,9 @@ def unique_files(paths: list[str]) -> list[str]:
             continue
         # Hard links count as different files, because nothing tells which name is the original.
         # Some network drives give all files the inode 0.
-        real = os.path.realpath(path) if status.st_nlink > 1 or not status.st_ino else ""
+        real = real_path(path) if status.st_nlink > 1 or not status.st_ino else ""
         identity = status.st_dev, status.st_ino, real
-        if identity not in by_identity or os.path.realpath(path) == os.path.abspath(path):
+        if identity not in by_identity or real_path(path) == absolute_path(path):
             by_identity[identity] = path
     return sorted(by_identity.values())
 
