@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -20,7 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 pytestmark = pytest.mark.long
 
 SCRIPT = """\
-{comments}import dataclasses, json, os, signal, sys
+{comments}import dataclasses, json, os, sys
 from pathlib import Path
 from map_reduce import Options, ServerInterface, counter, reducers
 import rules
@@ -38,7 +37,7 @@ def parse(line_number, line):
     with open("calls", "a") as calls:
         print(line, file=calls)
     if Path("kill-at").read_text() == line:
-        os.kill(int(Path("pid").read_text()), signal.SIGKILL)
+        os.kill(int(Path("pid").read_text()), 9)
     counter("lines").add()
     number = int(line.split()[1])
     return [(Group(rules.group(number)), weigh(number) + line_number)]
@@ -103,7 +102,7 @@ class Project:
             timeout=60,
             check=False,
         )
-        if kill_at and done.returncode == -signal.SIGKILL:
+        if kill_at and abs(done.returncode) == 9:  # Windows has it as the exit status
             return None
         assert done.returncode == 0, done.stderr
         cached, fresh, calls, said = json.loads(done.stdout)

@@ -408,9 +408,10 @@ def interrupt():
     def handle(*_):
         raise Interrupted
 
-    before = signal.signal(signal.SIGUSR1, handle)
-    yield partial(getattr(ctypes.CDLL(None), "raise"), signal.SIGUSR1)
-    signal.signal(signal.SIGUSR1, before)
+    before = signal.signal(signal.SIGTERM, handle)
+    library = ctypes.CDLL("ucrtbase" if sys.platform == "win32" else None)
+    yield partial(getattr(library, "raise"), signal.SIGTERM)
+    signal.signal(signal.SIGTERM, before)
 
 
 class Interrupting:
@@ -716,6 +717,7 @@ def test_freed_memory_is_used_again_without_the_system():
 
 
 @only_compiled
+@pytest.mark.linux
 @pytest.mark.skipif(
     not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="this system has no huge pages"
 )
@@ -755,6 +757,7 @@ def test_small_objects_are_on_huge_pages_and_their_memory_is_given_back():
 
 
 @only_compiled
+@pytest.mark.linux
 @pytest.mark.skipif(
     not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="this system has no huge pages"
 )

@@ -393,9 +393,10 @@ def interrupt():
     def handle(*_):
         raise Interrupted
 
-    before = signal.signal(signal.SIGUSR1, handle)
-    yield partial(getattr(ctypes.CDLL(None), "raise"), signal.SIGUSR1)
-    signal.signal(signal.SIGUSR1, before)
+    before = signal.signal(signal.SIGTERM, handle)
+    library = ctypes.CDLL("ucrtbase" if sys.platform == "win32" else None)
+    yield partial(getattr(library, "raise"), signal.SIGTERM)
+    signal.signal(signal.SIGTERM, before)
 
 
 def test_signals_are_handled_however_many_pairs_there_are(interrupt):

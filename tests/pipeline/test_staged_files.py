@@ -161,7 +161,7 @@ def test_a_folder_without_the_token_is_not_used(tmp_path):
     assert (tmp_path / "output").stat().st_size == 100_000
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give files away")
 @pytest.mark.parametrize("can_give", [True, False])
 def test_files_belong_to_the_user_of_the_script(tmp_path, monkeypatch, can_give):
     def refuse(*_):
