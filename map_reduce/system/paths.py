@@ -13,6 +13,9 @@ from map_reduce.system import IS_MACOS, IS_WINDOWS
 
 AnyPath = str | os.PathLike[str]
 
+HAS_DEV_FOLDER = not IS_WINDOWS
+"""Whether the system itself knows paths such as ``/dev/stdin``."""
+
 SHORT_PATH_MAX = 247
 """By default, Windows refuses longer paths of folders, unless they have the prefix below."""
 

@@ -9,8 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from map_reduce.system import IS_LINUX
-
-AnyPath = str | os.PathLike[str]
+from map_reduce.system.paths import AnyPath
 
 DELETABLE: Callable[[str, int], int] | None = None
 """The ``opener`` for a file that can be renamed or deleted while it is open."""

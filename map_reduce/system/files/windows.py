@@ -22,9 +22,7 @@ from contextlib import contextmanager, suppress
 from ctypes import wintypes
 
 from map_reduce.system.files.access_lists import grants_to_everyone
-from map_reduce.system.paths import long_folder, long_form
-
-AnyPath = str | os.PathLike[str]
+from map_reduce.system.paths import AnyPath, long_folder, long_form
 
 CAN_SEE_WRITERS = False
 

@@ -26,6 +26,7 @@ from map_reduce.readers import kinds as readers_kinds
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage import pipes as storage_pipes
 from map_reduce.system.paths import (
+    HAS_DEV_FOLDER,
     absolute_path,
     join_path,
     long_form,
@@ -309,7 +310,7 @@ def _inspect_local(path: str) -> tuple[str, bool, int]:
         InputMissingError, InputUnreadableError: see :func:`stat_file`.
         InputUnreadableError: its name is not valid UTF-8, so it cannot be sent to nodes.
     """
-    if path == storage_pipes.STANDARD_INPUT and not os.path.lexists(path):  # as on Windows
+    if path == storage_pipes.STANDARD_INPUT and not HAS_DEV_FOLDER:
         return path, True, 0
     absolute = absolute_path(path)
     status = stat_file(absolute)

@@ -1,0 +1,127 @@
+"""Saving and the cache under imitations of what Windows does, and Wine does not."""
+
+import builtins
+import io
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from map_reduce import Options, ServerInterface
+from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.store import EntryOwner
+from map_reduce.client.inputs.files import growing
+from map_reduce.client.inputs.stable import file_scans
+from map_reduce.files import Csv, Parquet
+from map_reduce.messages import TextFormat
+from map_reduce.messages.cache import derive_key
+from map_reduce.readers.storage.local import open_file
+from map_reduce.system import IS_WINDOWS
+from map_reduce.util.scratch import ScratchFolder
+
+pytestmark = pytest.mark.long
+
+ROWS = [{"city": city, "name": city * 2} for city in ("Köln", "東京", "Inc.")]
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface(slots=1, quiet=True) as server:
+        yield server
+
+
+class Created:
+    """A status whose ctime is the time of creation."""
+
+    st_ctime_ns = 123456789
+
+    def __init__(self, status):
+        self._status = status
+
+    def __getattr__(self, name):
+        return getattr(self._status, name)
+
+
+def test_the_cache_sees_a_change_that_keeps_size_and_times(server, tmp_path, monkeypatch):
+    fstat, path = os.fstat, tmp_path / "in.txt"
+    monkeypatch.setattr(os, "fstat", lambda descriptor: Created(fstat(descriptor)))
+    if not IS_WINDOWS:
+        monkeypatch.setattr(file_scans, "changed_at_ns", lambda status: 0)
+    for word in ("old", "new"):
+        path.write_bytes(f"{word}\n".encode())
+        os.utime(path, (1e9, 1e9))
+        assert server.read(path, options=Options(cache=True)).map(str.upper).collect() == [
+            word.upper()
+        ]
+
+
+def test_no_folder_with_an_open_file_needs_to_be_renamed(tmp_path, monkeypatch):
+    def refusing(rename):
+        def checked(source, target):
+            if os.path.isdir(source):
+                raise PermissionError(13, "Access is denied")
+            return rename(source, target)
+
+        return checked
+
+    for owner in (os, Path):
+        for name in ("rename", "replace"):
+            monkeypatch.setattr(owner, name, refusing(getattr(owner, name)))
+    ScratchFolder().close()
+    store, key = FolderStore(tmp_path / "cache", 1), derive_key("a")
+    (tmp_path / "entry").write_bytes(b"data")
+    assert store.put(key, "n", tmp_path / "entry", EntryOwner("0" * 64, "job"))
+    store.clear()
+    assert not os.listdir(tmp_path / "cache")
+
+
+@pytest.fixture
+def short_paths_only(monkeypatch):
+    """On Windows, this process can use a path of 260 characters only with the prefix for that."""
+
+    def limited(operation):
+        def checked(*arguments, **options):
+            for path in arguments[:2]:
+                is_long = isinstance(path, str | Path) and len(str(path)) >= 260
+                if is_long and not str(path).startswith("\\\\?\\"):
+                    raise FileNotFoundError(2, "The system cannot find the path specified", path)
+            return operation(*arguments, **options)
+
+        return checked
+
+    if IS_WINDOWS:
+        names = "open stat lstat mkdir rmdir listdir scandir rename replace unlink link chmod"
+        for owner, name in [(builtins, "open"), (io, "open"), *((os, n) for n in names.split())]:
+            monkeypatch.setattr(owner, name, limited(getattr(owner, name)))
+
+
+@pytest.fixture
+def deep(tmp_path, short_paths_only):
+    return tmp_path.joinpath(*["ä b" * 30] * 3)
+
+
+def test_all_modes_of_saving_with_long_paths_and_any_letters(server, deep):
+    for mode in ("error", "overwrite", "append"):
+        saved = server.read(ROWS).save(deep / "out.csv", mode=mode)
+        assert {path.parent for path in saved} == {deep / "out.csv"}
+    assert server.read(Csv(deep / "out.csv")).collect() == ROWS * 2
+    server.read(ROWS).save(deep / "one.csv", single_file=True)
+    assert server.read(Csv(deep / "on*.csv")).collect() == ROWS
+
+
+def test_partitions_of_parquet_with_long_paths(server, deep):
+    pytest.importorskip("pyarrow")
+    server.read(ROWS).save(deep / "out.parquet", partition_by="city")
+    read = server.read(Parquet(deep / "out.parquet")).collect()
+    assert sorted(read, key=ROWS.index) == ROWS
+
+
+def test_a_last_line_is_completed_if_its_writer_cannot_be_seen(tmp_path, monkeypatch):
+    path = tmp_path / "log"
+    path.write_bytes(b"one\ntw")
+    monkeypatch.setattr(growing, "CAN_SEE_WRITERS", False)
+    monkeypatch.setattr(growing, "QUIET_S", 600)
+    with open(path, "ab", buffering=0) as log, open_file(str(path)) as file:
+        monkeypatch.setattr(time, "sleep", lambda seconds: log.write(b"o\nthr"))
+        assert growing.snapshot_file(str(path), file, TextFormat())[0].end == len(b"one\ntwo\n")
