@@ -10,6 +10,7 @@ from typing import Any
 
 from map_reduce.errors import ConfigError
 from map_reduce.fingerprints.plain import digest_chunks, digest_literal
+from map_reduce.system.paths import relative_path, with_slashes
 
 _CHUNK_BYTES = 1 << 20
 
@@ -22,7 +23,7 @@ def digest_files(declared: Any) -> dict[str, bytes]:
     """
     parts: dict[str, bytes] = {}
     for given in declared:
-        path = os.path.expanduser(given)
+        path = with_slashes(os.path.expanduser(given))
         matches = [path] if os.path.exists(path) else sorted(glob.glob(path, recursive=True))
         if not matches:
             raise ConfigError(
@@ -32,7 +33,7 @@ def digest_files(declared: Any) -> dict[str, bytes]:
         base = path if matches == [path] else re.split(r"[^/]*[*?[]", path)[0]
         try:
             files = [file for match in matches for file in iter_files(match)]
-            contents = [(os.path.relpath(file, base or "."), digest_file(file)) for file in files]
+            contents = [(relative_path(file, base or "."), digest_file(file)) for file in files]
         except OSError as error:
             raise ConfigError(f"Cache(files=…): {given!r} cannot be read: {error}") from error
         kind = "folder" if os.path.isdir(path) else "file"

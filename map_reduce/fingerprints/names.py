@@ -19,6 +19,7 @@ import msgspec
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.walk import NameWalk, read_cells
 from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY
+from map_reduce.system.paths import real_path, relative_path
 from map_reduce.util.environment import known_secrets
 
 FOLDER_PART = "the project's folder"
@@ -81,7 +82,7 @@ def name_functions(
             family.append(_digest_value(getattr(definition, "__code__", None)))
         file = getattr(sys.modules.get(module), "__file__", None)
         if file and folder is not None:
-            places[f"the file of `{title}`"] = os.path.relpath(os.path.realpath(file), folder)
+            places[f"the file of `{title}`"] = relative_path(real_path(file), folder)
         elif file and module in MAIN_NAMES:
             places["the script"] = os.path.basename(file)
     if not titles:

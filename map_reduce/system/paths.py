@@ -46,6 +46,14 @@ def real_path(path: AnyPath) -> str:
         return absolute_path(path)
 
 
+def relative_path(path: str, folder: str) -> str:
+    """Return ``os.path.relpath`` with forward slashes; on another drive, the whole path."""
+    try:
+        return with_slashes(os.path.relpath(path, folder))
+    except ValueError:
+        return absolute_path(path)
+
+
 def join_path(folder: str, *names: str) -> str:
     """Return ``os.path.join`` with forward slashes."""
     return with_slashes(os.path.join(folder, *names))

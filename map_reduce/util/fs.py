@@ -107,7 +107,7 @@ class OsFolder:
     def __init__(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._path = path
-        self._lock = open(path / LOCK_NAME, "a")  # noqa: SIM115  # held until close
+        self._lock = open(path / LOCK_NAME, "ab")  # noqa: SIM115  # held until close
         try:
             lock_file(self._lock.fileno())
         except BlockingIOError:

@@ -36,6 +36,12 @@ def test_drives_and_shares(native, long, root):
 
 
 @pytest.mark.usefixtures("windows")
+def test_no_relative_path_leads_to_another_drive():
+    assert paths.relative_path(r"C:\a\b\c", "C:/a") == "b/c"
+    assert paths.relative_path(r"D:\a\b", "C:/a") == "D:/a/b"
+
+
+@pytest.mark.usefixtures("windows")
 def test_an_address_can_have_a_drive():
     assert paths.path_in_address("/C:/a") == paths.path_in_address("C:\\a") == "C:/a"
     assert paths.path_in_address("host/a") == ""
