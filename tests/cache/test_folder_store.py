@@ -201,6 +201,7 @@ def test_flags_of_run(flags, cache):
     assert run._cache_from_flags(build_parser().parse_args(["run", "x", *flags.split()])) == cache
 
 
+@pytest.mark.posix  # Windows refuses the engines themselves
 def test_other_engines_refuse_it():
     with (
         ProcessPoolExecutor(1) as executor,

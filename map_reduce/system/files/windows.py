@@ -45,6 +45,9 @@ _ACCESS_LIST = 4
 _LOCKED_OFFSET = 1 << 62
 """Nobody can read a locked byte, so this one is far beyond the end of any file."""
 
+_CLUSTER_BYTES = 4096
+"""The usual unit in which NTFS gives out space."""
+
 _POSITION_LOCKS = [threading.Lock() for _ in range(64)]
 
 
@@ -215,7 +218,7 @@ def changed_at_ns(status: os.stat_result) -> int:
 
 
 def allocated_bytes(status: os.stat_result) -> int:
-    return status.st_size
+    return max(1, -(-status.st_size // _CLUSTER_BYTES)) * _CLUSTER_BYTES
 
 
 def disk_bytes(folder: AnyPath) -> tuple[int, int]:
