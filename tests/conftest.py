@@ -155,6 +155,7 @@ def _threads() -> frozenset[threading.Thread]:
         for thread in threading.enumerate()
         if not thread.daemon or thread.name.startswith(LIBRARY_THREADS)
         if thread.name != "map-reduce-cache-sync"  # a timer, which ends after a second
+        if not thread.name.startswith("pytest_timeout")  # on Windows, the timer of the current test
     )
 
 
