@@ -53,6 +53,7 @@ pytestmark = pytest.mark.long
 # ------------------------------------------------------------------ how it is started
 
 
+@pytest.mark.linux  # others need psutil
 def test_it_imports_nothing_that_user_code_does_not_need(pool: ProcessWorkerPool) -> None:
     def loaded(index: int, item: Any) -> Any:
         return [("modules", list(sys.modules))]
@@ -435,6 +436,7 @@ def _python_that(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> 
     return calls
 
 
+@pytest.mark.posix  # a shell script stands in for Python
 def test_processes_that_do_not_start_are_reported_and_not_tried_for_ever(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -460,6 +462,7 @@ def test_a_process_that_does_not_get_ready_is_ended(
     assert "not ready within 0.05 s" in failed.failure.message
 
 
+@pytest.mark.posix  # Windows starts the base interpreter
 def test_a_missing_interpreter_is_named(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -523,7 +526,8 @@ def test_the_files_of_an_attempt_that_dies_are_deleted(
 
     failed = start(pool, order(litter, [0], phase="map", careful=True)).outcome()
     assert isinstance(failed, Failed)
-    assert list(scratch.iterdir()) == []
+    assert files_in(scratch) == []
+    assert not any(path.is_dir() for path in scratch.iterdir())
 
 
 def test_many_tasks_of_which_some_die_all_get_an_answer(scratch: Path) -> None:

@@ -334,8 +334,14 @@ def spare_pids(pool: ProcessWorkerPool) -> list[int]:
 
 
 def files_in(scratch: Path) -> list[Path]:
-    """What is left there besides the folders of worker processes, which are theirs for life."""
-    return [path for path in scratch.rglob("*") if not path.is_dir()]
+    """What is left there besides the folders of worker processes, which are theirs for life. On
+    Windows, so are the files with their output, which keep their names while they are open."""
+    files = [path for path in scratch.rglob("*") if not path.is_dir()]
+    return [
+        path
+        for path in files
+        if os.name != "nt" or not re.fullmatch("stdout|[0-9a-f]{16}", path.name)
+    ]
 
 
 @contextlib.contextmanager
