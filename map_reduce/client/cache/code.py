@@ -86,6 +86,10 @@ class Fingerprinter:
         form: list[object] = [end]
         for part in parts:
             values = asdict(part)
+            if not values.get("schema", True):  # keys that have no types stay valid
+                del values["schema"]
+            if isinstance(part, plan.CallItems):
+                values["function"] = _without_types(part.function)
             if isinstance(part, plan.CallItems) and part.policy.version is not None:
                 values["function"] = self.take_functions(
                     [part.function], part.policy.version
@@ -108,7 +112,8 @@ class Fingerprinter:
         Args:
             version: that of their step. It stands for both.
         """
-        roles = {f"function {number}": function for number, function in enumerate(functions, 1)}
+        numbered = enumerate(map(_without_types, functions), 1)
+        roles = {f"function {number}": function for number, function in numbered}
         if version is None:
             code, declared = fingerprint_code(roles, Cache(version=self._version)), self._declared
         else:
@@ -125,6 +130,12 @@ class Fingerprinter:
             parts={**code.parts, **declared.parts},
             tokens=(*tokens, *declared.tokens),
         )
+
+
+def _without_types(function: Any) -> Any:
+    """Leave the types of frames out, so that paid answers keep their keys."""
+    is_typed = type(function) is plan.OnTypedFrames
+    return plan.OnFrames(function.function, function.format) if is_typed else function
 
 
 def _unwrap(value: Any) -> tuple[Any, ...]:

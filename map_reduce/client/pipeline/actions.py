@@ -10,6 +10,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import contextmanager
+from functools import cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
@@ -22,6 +23,7 @@ from map_reduce.client.pipeline.arguments import (
     find_user_line,
     name_call,
 )
+from map_reduce.client.pipeline.frames import with_frame_types
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
 from map_reduce.client.pipeline.planner import (
@@ -38,6 +40,7 @@ from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
 from map_reduce.util import text_traps
 from map_reduce.util.ordering import IncomparableError
+from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import TASK_FORMATS, Header, check_format, check_header
 
@@ -311,12 +314,11 @@ class Actions(Generic[T_co]):
             if not save_as:
                 raise ConfigError("partition_by is for files; pass their format as save_as too")
             check_format(save_as, TASK_FORMATS)
-            output = plan.WritePartitions(save_as, check_partition_by(partition_by))
-            return self._run(name_call("save", save_as), output, name)
+            return self._run_to_write(save_as, check_partition_by(partition_by), name)
         if not save_as:
-            return self._start_to_stream("start()", name)
+            return self._with_schema(self._start_to_stream("start()", name))
         check_format(save_as, TASK_FORMATS)
-        return self._run(name_call("save", save_as), plan.WriteFiles(save_as), name)
+        return self._run_to_write(save_as, (), name)
 
     def explain(self) -> str:
         """Return the stages that would run, and what is fused, combined or broadcast in each.
@@ -370,17 +372,40 @@ class Actions(Generic[T_co]):
         from map_reduce.client.pipeline import saving
 
         check_format(format, TASK_FORMATS)
-        columns = options.partition_by
-        output = plan.WritePartitions(format, columns) if columns else plan.WriteFiles(format)
         handle: PipelineHandle[T_co] | None = None
 
         def goes_on() -> bool:
             return handle is not None and not self._runner.session.is_embedded
 
         with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
-            handle = self._run(name_call("save", format), output, staging=staging)
+            handle = self._run_to_write(format, options.partition_by, staging=staging)
             yield handle
             handle.release()
+
+    def _run_to_write(
+        self,
+        format: str,
+        partition_by: tuple[str, ...],
+        name: str = "",
+        staging: Staging | None = None,
+    ) -> PipelineHandle[T_co]:
+        """Start a run whose tasks write files."""
+        schema = _find_schema(self._step) if format == "parquet" else UNKNOWN
+        typed = schema if any(column.is_typed for column in schema.columns) else UNKNOWN
+        output = plan.WriteFiles(format, schema=typed)
+        if partition_by:
+            output = plan.WritePartitions(format, partition_by, schema=typed)
+        return self._with_schema(
+            self._run(name_call("save", format), output, name, staging), schema
+        )
+
+    def _with_schema(
+        self, handle: PipelineHandle[U], schema: Schema = UNKNOWN
+    ) -> PipelineHandle[U]:
+        """Let a handle know the columns. If they are not given, it finds them on demand."""
+        step = self._step
+        handle._find_schema = cache(lambda: schema or _find_schema(step))
+        return handle
 
     def _start_to_stream(
         self, action: str, name: str = "", *, has_loop: bool = False
@@ -413,7 +438,7 @@ class Actions(Generic[T_co]):
     ) -> Planned:
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
-        last = self._with_earlier_runs(self._step, runs=runs)
+        last = self._with_earlier_runs(with_frame_types(self._step), runs=runs)
         shows_items = not isinstance(output, plan.CountItems)
         last = self._with_fewer_columns(last, step, shows_items=shows_items)
         last = self._with_places(last, shows_order=shows_items)
@@ -482,7 +507,7 @@ class Actions(Generic[T_co]):
         operations = [plan.KeepFrames()] if has_frames else []
         with one_run():
             planned = self._plan(action, plan.StoreItems(), *operations)
-            return self._start(planned)
+            return self._with_schema(self._start(planned))
 
     def _best(
         self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
@@ -490,7 +515,8 @@ class Actions(Generic[T_co]):
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         with one_run():
-            last = self._with_earlier_runs(as_rows(last, key, self._runner.open_source))
+            last = with_frame_types(as_rows(last, key, self._runner.open_source))
+            last = self._with_earlier_runs(last)
             last = self._with_fewer_columns(last, action, shows_items=True)
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
@@ -507,6 +533,12 @@ class Actions(Generic[T_co]):
         except IncomparableError as error:
             handle.release()
             raise BadKeyError(f"the keys {error}\n  in {where}") from None
+
+
+def _find_schema(last: steps.Step) -> Schema:
+    from map_reduce.client.pipeline.known_columns import find_schema  # late: few runs need it
+
+    return find_schema(last)
 
 
 def _has_limit_or_persist(last: steps.Step) -> bool:

@@ -22,6 +22,7 @@ from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, STREAMING
 from map_reduce.client.pipeline.runner import release_in_a_thread
 from map_reduce.client.pipeline.sources import ITEM_BYTES
 from map_reduce.messages import get_split_bytes
+from map_reduce.util.schema import UNKNOWN, Schema
 
 
 class StepItems:
@@ -41,8 +42,8 @@ class StepItems:
         assert isinstance(stored, RingInput)
         return sum(map(get_split_bytes, stored.splits))
 
-    def column_names(self) -> tuple[Any, ...]:
-        return ()
+    def schema(self, *, with_types: bool) -> Schema:
+        return UNKNOWN
 
     def describe(self, *_: object) -> AnyInput:
         if isinstance(self._items, list):

@@ -8,9 +8,11 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.pipeline import steps
 from map_reduce.errors import ConfigError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
 from map_reduce.util import advice
+from map_reduce.util.schema import Schema
 
 
 def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
@@ -29,6 +31,28 @@ def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
     if missing := [name for name in step.modules if find_spec(name) is None]:
         raise ConfigError(f"for map_batches(format={format!r}), {advice.install(*missing)}")
     return step
+
+
+def with_frame_types(last: steps.Step) -> steps.Step:
+    """Return a step with the same items, whose steps on frames know the types of their columns."""
+    ordered = steps.in_running_order(last)
+    operations: dict[steps.Step, Any] = {step: getattr(step, "operation", None) for step in ordered}
+    if not any(
+        type(getattr(one, "function", None)) is plan.OnFrames for one in operations.values()
+    ):
+        return last
+    from map_reduce.client.pipeline.known_columns import find_schema
+
+    known: dict[steps.Step, Schema] = {}
+    new: dict[steps.Step, steps.Step] = {}
+    for step, operation in operations.items():
+        new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
+        if type(own := getattr(operation, "function", None)) is plan.OnFrames:
+            columns = find_schema(step.inputs[0], known).columns
+            if schema := Schema(tuple(column for column in columns if column.is_typed)):
+                typed = plan.OnTypedFrames(own.function, own.format, schema)
+                new[step] = replace(new[step], operation=replace(operation, function=typed))
+    return new[last]
 
 
 def _takes_frames(feed: plan.Feed) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from itertools import chain, islice
 from typing import Any, Generic, Literal, TypeVar
@@ -17,6 +17,7 @@ from map_reduce.client.results.ready_parts import PartOrder, take_ready
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
+from map_reduce.util.schema import Schema
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 T = TypeVar("T")
@@ -35,6 +36,9 @@ class PipelineHandle(JobControl, Generic[T]):
 
     _is_as_job = False
     """Whether it saves as a job does. Its parts say so too, but without results it has none."""
+
+    _find_schema: Callable[[], Schema] = Schema
+    """Returns what is known of the columns. It can read headers and samples of the input."""
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client import awaiting

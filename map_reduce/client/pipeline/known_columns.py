@@ -1,31 +1,24 @@
-"""Says which columns the rows of a step have, as far as the steps and their files show it.
+"""Says which columns the rows of a step have, and their types, as far as steps and files show it.
 
-A join with ``merge=True`` needs them for a side that turns out to have no rows, and ``pruning.py``
-leaves some of them out.
+A join with ``merge=True`` needs the names for a side that turns out to have no rows, and
+``pruning.py`` leaves some of them out. Files and frames get the types too (``util/schema.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Iterator
 from typing import Any
 
-from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import open_input, to_blocks
-from map_reduce.client.inputs.kinds import FileInput
+from msgspec.structs import replace
+
 from map_reduce.client.pipeline import steps
-from map_reduce.errors import InputError
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows, name_right_columns
-from map_reduce.files import Files
-from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.split_reader import read_text_streams
-from map_reduce.util.user_warnings import no_warnings
-
-FILES_MAX = 8
-"""If this many files show no names, the others are not tried."""
-
-BEGINNING_BYTES = 1 << 13
+from map_reduce.reducers import Reducer
+from map_reduce.reducers.figures import Figure
+from map_reduce.reducers.quantiles import Quantile
+from map_reduce.util.column_names import find_name
+from map_reduce.util.schema import UNKNOWN, Column, Schema
 
 DEPTH_MAX = 100
 """Steps are not followed further back than this, since a loop can add thousands."""
@@ -40,88 +33,129 @@ _KEEPING_STEPS = (
 )
 
 
-def find_columns(
-    last: steps.Step, known: dict[steps.Step, ColumnNames] | None = None
-) -> ColumnNames:
-    """Return the columns of a step's rows; () if they are unknown. It can read headers of files.
+def find_columns(last: steps.Step) -> ColumnNames:
+    """Return the names of a step's columns; () if they are unknown. It can read headers."""
+    return find_schema(last, with_types=False).names
+
+
+def find_schema(
+    last: steps.Step, known: dict[steps.Step, Schema] | None = None, *, with_types: bool = True
+) -> Schema:
+    """Return the columns of a step's rows. It can read headers and samples of files.
 
     Args:
         known: the columns of some steps. It gets those that are found.
+        with_types: if false, only the names are needed, and no file is read for a type.
     """
     found = {} if known is None else known
 
-    def of_step(step: steps.Step, depth: int) -> ColumnNames:
+    def of_step(step: steps.Step, depth: int) -> Schema:
         if step not in found:
-            found[step] = () if depth > DEPTH_MAX else derive(step, depth + 1)
+            found[step] = UNKNOWN if depth > DEPTH_MAX else derive(step, depth + 1)
         return found[step]
 
-    def derive(step: steps.Step, depth: int) -> ColumnNames:
+    def for_types(step: steps.Step, depth: int) -> dict[Any, Column]:
+        return of_step(step, depth).by_name if with_types else {}
+
+    def derive(step: steps.Step, depth: int) -> Schema:
         operation = getattr(step, "operation", None)
         function = getattr(operation, "function", None)
         if isinstance(step, steps.ReadStep):
-            return _unite([source.column_names() for source in step.sources])
+            return _unite([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
             return _unite([of_step(earlier, depth) for earlier in step.inputs])
         if isinstance(function, MergeRows):
             left, right = (of_step(side, depth) for side in step.inputs[0].inputs)
-            added = (name for _, name in name_right_columns(left, right, function.shared))
-            return (*left, *added) if left and right else ()
+            return _merge(left, right, function) if left and right else UNKNOWN
         if isinstance(function, rows.SelectColumns):
-            return function.names
+            before = for_types(step.inputs[0], depth)
+            pairs = zip(function.names, function.sources, strict=True)
+            return Schema(tuple(_copy(name, source, before) for name, source in pairs))
         if isinstance(function, rows.AssignColumns):
             earlier = of_step(step.inputs[0], depth)
-            return _unite([earlier, function.names]) if earlier else ()
+            return _assign(earlier, function) if earlier else UNKNOWN
         if isinstance(function, rows.GroupAsRow) and isinstance(step.inputs[0], steps.ReduceStep):
-            keys = (function.key,) if isinstance(function.key, str) else function.key
-            return (*keys, *(figure.name for figure in step.inputs[0].reduce.figures))
+            pairing: Any = step.inputs[0].inputs[0]
+            while not isinstance(_get_function(pairing), rows.KeyAndValues) and pairing.inputs:
+                pairing = pairing.inputs[0]
+            before = for_types(pairing.inputs[0], depth) if pairing.inputs else {}
+            figures = step.inputs[0].reduce.figures
+            return Schema(tuple(_aggregate(function.key, _get_function(pairing), figures, before)))
         keeps_rows = (
             isinstance(step, _KEEPING_STEPS)
             or isinstance(operation, plan.FilterItems)
             or getattr(operation, "method", "") == "filter"
             or getattr(step, "how", "") in ("semi", "anti")
         )
-        return of_step(step.inputs[0], depth) if keeps_rows else ()
+        return of_step(step.inputs[0], depth) if keeps_rows else UNKNOWN
 
     return of_step(last, 0)
 
 
-def _unite(parts: list[ColumnNames]) -> ColumnNames:
-    return tuple(dict.fromkeys(name for names in parts for name in names))
+def _get_function(step: steps.Step) -> Any:
+    return getattr(getattr(step, "operation", None), "function", None)
 
 
-def read_columns(data: Any) -> ColumnNames:
-    """Return the names in the header, the schema or the first row of an input; () if it has none.
-
-    Nothing is taken from an iterator or a pipe.
-    """
-    if isinstance(data, list | tuple):
-        return tuple(data[0]) if data and isinstance(data[0], Mapping) else ()
-    given = tuple(
-        getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
-    )
-    if given or not isinstance(data, Files):
-        return given
-    with no_warnings(), suppress(InputError, OSError):  # the job reads the files, and reports these
-        files = describe_input(data, skip_unreadable=True)
-        assert isinstance(files, FileInput)
-        for path in files.paths[:FILES_MAX]:
-            if path not in files.pipes and (names := _read_names(files, path)):
-                return tuple(names)
-    return ()
+def _copy(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
+    """Return a column with the values of a source, whose type is known if it names a column."""
+    found = find_name(source, columns)
+    return Column(name) if found is None else replace(columns[found], name=name)
 
 
-def _read_names(files: FileInput, path: str) -> ColumnNames:
-    with open_input(path, files) as (file, whole, _):
-        if whole.end and get_record_kind(files.format).is_table:
-            from map_reduce.readers.tables.files import open_table
-            from map_reduce.readers.tables.partition_columns import parse_partition_columns
+def _unite(parts: list[Schema]) -> Schema:
+    """Return the columns of rows that come from any of the parts."""
+    columns: dict[Any, Column] = {}
+    for column in (column for part in parts for column in part.columns):
+        columns[column.name] = _widen(columns.get(column.name, column), column)
+    return Schema(tuple(columns.values() if all(parts) else map(Column, columns)))
 
-            names = open_table(file, whole, ()).names  # type: ignore[arg-type]  # or a remote one
-            return (*names, *parse_partition_columns(whole.path, None, names))
-    with closing(read_text_streams(whole, BEGINNING_BYTES)) as texts:
-        for text in texts:
-            if text.format.rows.columns:
-                return text.format.rows.columns
-            for block in to_blocks((text,)):
-                return read_columns([record for _, record, *_ in block.records(len(block.data))])
-    return ()
+
+def _widen(one: Column, other: Column) -> Column:
+    """Return a column for the values of both."""
+    if one == other:
+        return one
+    if (one.type, one.has_zone) == (other.type, other.has_zone):
+        return replace(one, arrow=b"")
+    return Column(one.name, "float" if {one.type, other.type} == {"int", "float"} else "")
+
+
+def _merge(left: Schema, right: Schema, merge: MergeRows) -> Schema:
+    of_right = right.by_name
+    pairs = name_right_columns(left.names, right.names, merge.shared)
+    return Schema((*left.columns, *(replace(of_right[old], name=new) for old, new in pairs)))
+
+
+def _assign(earlier: Schema, assign: rows.AssignColumns) -> Schema:
+    columns = earlier.by_name
+    for name, source in zip(assign.names, assign.sources, strict=True):
+        columns[name] = _copy(name, source, columns)
+    return Schema(tuple(columns.values()))
+
+
+def _aggregate(
+    names: str | tuple[str, ...],
+    pairing: rows.KeyAndValues | None,
+    figures: tuple[Figure, ...],
+    columns: dict[Any, Column],
+) -> Iterator[Column]:
+    key = getattr(pairing, "key", None)
+    for at, name in enumerate((names,) if isinstance(names, str) else names):
+        yield _copy(name, key[at] if isinstance(key, tuple) else key, columns)
+    for figure in figures:
+        yield _reduce(figure.reducer, _copy(figure.name, figure.column or None, columns))
+
+
+def _reduce(reducer: Any, values: Column) -> Column:
+    """Return the column of a reducer's results for these values."""
+    name = reducer.name if isinstance(reducer, Reducer) else ""
+    if name in ("min", "max", "first", "last"):
+        return values
+    if name in ("count", "count_distinct"):
+        return Column(values.name, "int")
+    if name == "sum":
+        results = {"bool": "int", "int": "int", "float": "float", "Decimal": "Decimal"}
+    elif name in ("mean", "stdev") or isinstance(reducer, Quantile):
+        results = {"bool": "float", "int": "float", "float": "float", "Decimal": "Decimal"}
+    else:
+        results = {}
+    return Column(values.name, results.get(values.type, ""))

@@ -25,7 +25,7 @@ from msgspec.structs import asdict, replace
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.known_columns import find_columns
+from map_reduce.client.pipeline.known_columns import find_schema
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.errors import shortened
@@ -36,6 +36,7 @@ from map_reduce.job import Options
 from map_reduce.util.bytecode import KeyPath
 from map_reduce.util.column_names import find_name, fold_name
 from map_reduce.util.function_needs import FunctionNeeds
+from map_reduce.util.schema import UNKNOWN, Schema
 
 LISTED_CHARACTERS_MAX = 300
 
@@ -99,12 +100,10 @@ class _Pruner:
     @cached_property
     def _columns(self) -> dict[Step, ColumnNames]:
         """The columns of each step, as far as they come from tables; () if they are unknown."""
-        known: dict[Step, ColumnNames] = {
-            read: () for read in self._reads if not all(map(_is_table, read.sources))
+        known: dict[Step, Schema] = {
+            read: UNKNOWN for read in self._reads if not all(map(_is_table, read.sources))
         }
-        for step in self._steps:
-            find_columns(step, known)
-        return known
+        return {step: find_schema(step, known, with_types=False).names for step in self._steps}
 
     def find_needs(self, of_action: Need) -> None:
         self.needs[self._steps[-1]] = of_action
@@ -244,7 +243,7 @@ class _Pruner:
             if not _is_column(path):
                 return PrunedSource(source, (), f"all columns, for {by}")
         is_alone = len(reads[0].sources) == 1
-        names = self._columns[reads[0]] if is_alone else source.column_names()
+        names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
         unread = _choose_unseen(names, need)
         if not unread:
             return PrunedSource(source, (), "all columns")

@@ -22,6 +22,7 @@ from map_reduce.errors import InputError, shortened, with_article
 from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
 from map_reduce.util.redaction import redact_links
+from map_reduce.util.schema import Schema
 
 ITEM_BYTES = 100
 """A guess at the size of an item in a list."""
@@ -91,11 +92,11 @@ class PipelineSource:
             return os.fsdecode(data).endswith(".parquet")
         return isinstance(data, Csv) or (isinstance(data, Parquet) and not data.batches)
 
-    def column_names(self) -> tuple[Any, ...]:
-        """Return the names in its header or schema; () if they are unknown."""
-        from map_reduce.client.pipeline.known_columns import read_columns
+    def schema(self, *, with_types: bool) -> Schema:
+        """Return the columns in its header, schema or first row."""
+        from map_reduce.client.pipeline.source_columns import read_schema
 
-        return read_columns(self._data)
+        return read_schema(self._data, with_types=with_types)
 
     def as_table(self, names: Sequence[str]) -> Any:
         """Return its files as a table with columns of these names; None if nothing would change."""

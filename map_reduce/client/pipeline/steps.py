@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import msgspec
 
 from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
+from map_reduce.util.schema import Schema
 
 HELPER = "seeding"
 """The name of the steps that ``placing.py`` adds. They have no numbers."""
@@ -33,8 +34,8 @@ class SourceFacts(Protocol):
     def size_bytes(self) -> float:
         """Return its approximate size; infinite if that is unknown."""
 
-    def column_names(self) -> tuple[Any, ...]:
-        """Return the names in its header or schema; () if they are unknown."""
+    def schema(self, *, with_types: bool) -> Schema:
+        """Return its columns, as far as they are known. Types can cost a sample."""
 
 
 class _Numbered(msgspec.Struct, frozen=True, eq=False, kw_only=True):

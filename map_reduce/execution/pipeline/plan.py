@@ -21,6 +21,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput
 from map_reduce.reducers import Reducer
+from map_reduce.util.schema import UNKNOWN, Schema
 
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
@@ -233,6 +234,12 @@ class OnFrames(PlanFunction, frozen=True):
         return call_with_frame(self.function, self.format, batch)
 
 
+class OnTypedFrames(OnFrames, frozen=True):
+    """The columns of its frames have the known types."""
+
+    schema: Schema
+
+
 class KeyItems(ItemOperation, frozen=True):
     """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
     "count" it makes only the key. "unique" is "distinct" in a run without a cache."""
@@ -345,7 +352,13 @@ class StoreBest(StageOutput, frozen=True):
     reverse: bool
 
 
-class WriteFiles(StageOutput, frozen=True):
+class _TableOutput(StageOutput, frozen=True, kw_only=True):
+    """``schema``: what is known of the columns, if the format stores types."""
+
+    schema: Schema = UNKNOWN
+
+
+class WriteFiles(_TableOutput, frozen=True):
     format: str
 
 

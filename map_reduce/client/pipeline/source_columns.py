@@ -1,0 +1,140 @@
+"""Reads the columns of an input, and their types, from its header, schema or first row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import closing, suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs import recognition
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files.cutting import open_input, to_blocks
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import InputError
+from map_reduce.files import Files
+from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.split_reader import read_text_streams
+from map_reduce.util.column_names import find_name
+from map_reduce.util.schema import UNKNOWN, Column, Schema
+from map_reduce.util.user_warnings import no_warnings
+
+FILES_MAX = 8
+"""If this many files show no names, the others are not tried."""
+
+BEGINNING_BYTES = 1 << 13
+
+_ARROW_TYPES = {
+    "int": ("integer",),
+    "float": ("floating",),
+    "Decimal": ("decimal",),
+    "bool": ("boolean",),
+    "date": ("date",),
+    "datetime": ("timestamp",),
+    "time": ("time",),
+    "timedelta": ("duration",),
+    "str": ("string", "large_string", "string_view"),
+    "bytes": ("binary", "large_binary", "binary_view", "fixed_size_binary"),
+    "list": ("list", "large_list", "fixed_size_list"),
+    "dict": ("struct", "map"),
+}
+"""For each class of values, the tests of ``pyarrow.types`` for the columns that give it."""
+
+
+def read_schema(data: Any, *, with_types: bool) -> Schema:
+    """Return the columns of an input. Nothing is taken from an iterator or a pipe.
+
+    Args:
+        with_types: whether the types are needed, for which files can be sampled.
+    """
+    if isinstance(data, list | tuple):
+        return _untyped(data[0]) if data and isinstance(data[0], Mapping) else UNKNOWN
+    given = _untyped(
+        getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
+    )
+    if given and not with_types:
+        return given
+    if not isinstance(data, Files):
+        return _with_types_of(given, _read_frame(data)) if given else given
+    with no_warnings(), suppress(InputError, OSError):  # the job reads the files, and reports these
+        files = describe_input(data, skip_unreadable=True)
+        assert isinstance(files, FileInput)
+        for path in files.paths[:FILES_MAX]:
+            if path not in files.pipes and (found := _read_file(files, path, with_types)):
+                return _with_types_of(given, found) if given else found
+    return given
+
+
+def _untyped(names: Iterable[Any]) -> Schema:
+    return Schema(tuple(map(Column, names)))
+
+
+def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
+    """Return the wanted columns, with the types that they have in any spelling."""
+    known = typed.by_name
+    found = (known.get(find_name(one.name, known), one) for one in wanted.columns)
+    pairs = zip(found, wanted.names, strict=True)
+    return Schema(tuple(replace(column, name=name) for column, name in pairs))
+
+
+def _read_frame(frame: Any) -> Schema:
+    """Return the columns of a table of pyarrow."""
+    is_arrow = type(frame).__module__.startswith("pyarrow")
+    return Schema(tuple(map(_from_arrow, frame.schema))) if is_arrow else UNKNOWN
+
+
+def _read_file(files: FileInput, path: str, with_types: bool) -> Schema:
+    with open_input(path, files) as (file, whole, _):
+        if whole.end and get_record_kind(files.format).is_table:
+            return _read_table(file, whole)
+    with closing(read_text_streams(whole, BEGINNING_BYTES)) as texts:
+        for text in texts:
+            if names := text.format.rows.columns:
+                is_typed = with_types and text.format.rows.kind == "csv"
+                return _read_csv(files, names) if is_typed else _untyped(names)
+            for block in to_blocks((text,)):
+                records = [record for _, record, *_ in block.records(len(block.data))]
+                return read_schema(records, with_types=False)
+    return UNKNOWN
+
+
+def _read_csv(files: FileInput, names: tuple[str, ...]) -> Schema:
+    from map_reduce.readers.csv.cell_types import ZONED
+
+    if (cells := files.format.rows.cells) is not None and cells.is_inferred:
+        cells = recognition.with_types(None, files).format.rows.cells
+    columns = {name: Column(name, "str") for name in names}
+    for typed in cells.types if cells else ():
+        if name := find_name(typed.name, names):
+            kind = "" if typed.type == "function" else typed.type
+            columns[name] = Column(name, kind, has_zone=typed.form == ZONED)
+    return Schema(tuple(columns.values()))
+
+
+def _read_table(file: Any, whole: Any) -> Schema:
+    from map_reduce.readers.tables.files import open_table
+    from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
+
+    table = open_table(file, whole, ())
+    stored = {field.name: _from_arrow(field) for field in table.schema}
+    columns = [stored.get(name) or Column(name, "int") for name in table.names]  # or a RangeIndex
+    values = parse_partition_columns(whole.path, None, table.names, whole.format.rows.texts)
+    for name, value in restore_types(values, whole.path, table.metadata).items():
+        columns.append(Column(name, "" if value is None else type(value).__name__))
+    return Schema(tuple(columns))
+
+
+def _from_arrow(field: Any) -> Column:
+    import pyarrow as pa
+
+    kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+    if pa.types.is_null(kind):
+        return Column(field.name)
+    names = (
+        name
+        for name, tests in _ARROW_TYPES.items()
+        if any(getattr(pa.types, f"is_{test}", lambda _: False)(kind) for test in tests)
+    )
+    arrow = pa.schema([field.with_name("")]).serialize().to_pybytes()
+    return Column(field.name, next(names, ""), arrow, bool(getattr(kind, "tz", None)))

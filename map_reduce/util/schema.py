@@ -1,0 +1,63 @@
+"""The one value that says which columns a pipeline has, and the types that are known.
+
+``client/pipeline/known_columns.py`` finds it. It is what the steps and the files promise, but a
+function can change a row in place, and files can differ. So it never changes a value or hides a
+column: a type holds only if the values fit it, and the names are for a result without rows.
+
+Pickled plans name these classes, so their names and the order of their fields are a format.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+
+class Column(msgspec.Struct, frozen=True):
+    """A column, whose values can also be None.
+
+    Attributes:
+        type: the name of the values' class, such as "int", "float", "Decimal", "bool", "date",
+            "datetime", "str", "bytes" or "list"; "" if it is unknown.
+        arrow: the serialized field of its source, if that is Parquet or Arrow.
+        has_zone: whether its timestamps are known to have a time zone.
+    """
+
+    name: Any
+    type: str = ""
+    arrow: bytes = b""
+    has_zone: bool = False
+
+    @property
+    def is_typed(self) -> bool:
+        return bool(self.type or self.arrow)
+
+    def arrow_field(self) -> Any:
+        """Return the ``pyarrow.Field`` of its source, with its present name; None without one."""
+        if not self.arrow:
+            return None
+        import pyarrow as pa
+
+        field = pa.ipc.read_schema(pa.py_buffer(self.arrow)).field(0)
+        return field.with_name(str(self.name)).with_nullable(True)
+
+
+class Schema(msgspec.Struct, frozen=True):
+    """The columns of rows, in order. It is false if they are unknown."""
+
+    columns: tuple[Column, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.columns)
+
+    @property
+    def names(self) -> tuple[Any, ...]:
+        return tuple(column.name for column in self.columns)
+
+    @property
+    def by_name(self) -> dict[Any, Column]:
+        return {column.name: column for column in self.columns}
+
+
+UNKNOWN = Schema()
