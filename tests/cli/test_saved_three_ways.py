@@ -87,3 +87,31 @@ def test_messages_and_the_manual_know_every_format():
     assert {*get_args(get_type_hints(OutputPart)["form"])} == {"", *TASK_FORMATS}
     manual = (Path(__file__).parents[2] / "docs/reference/saved-files.md").read_text()
     assert [name for name in FORMATS if f"\n| `{name}`" not in manual] == []
+
+
+PAIRS = [("=a", "x;y"), ("b", 'ü "c"')]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("format", "of_job", "of_pipeline"),
+    [
+        ("jsonl", '["=a", "x;y"]\n["b", "ü \\"c\\""]\n', '["=a","x;y"]\n["b","ü \\"c\\""]\n'),
+        ("text", '=a\tx;y\nb\tü "c"\n', None),
+        ("lines", 'x;y\nü "c"\n', None),
+        ("csv.gz", '\'=a,"x;y"\nb,"ü ""c"""\n', 'key,value\n\'=a,"x;y"\nb,"ü ""c"""\n'),
+        ("csv-raw", '=a,"x;y"\nb,"ü ""c"""\n', 'key,value\n=a,"x;y"\nb,"ü ""c"""\n'),
+    ],
+)
+def test_tasks_and_the_script_write_these_bytes(shared_server, format, of_job, of_pipeline):
+    def text(paths):
+        [data] = filter(None, (path.read_bytes() for path in paths))
+        return (gzip.decompress(data) if format.endswith(".gz") else data).decode()
+
+    for save_as in ("", format):
+        functions = lambda _, pairs: pairs, reducers.first
+        job = shared_server.startup([PAIRS], *functions, sort=True, save_as=save_as)
+        assert text(job.save(f"job{save_as}", format, single_file=True)) == of_job
+        if of_pipeline:
+            run = shared_server.read([PAIRS]).flat_map(list).start(save_as=save_as)
+            assert text(run.save(f"pipeline{save_as}", format)) == of_pipeline
