@@ -48,7 +48,7 @@ IMPORTED_FIRST = (
 LINUX_ONLY = {
     os: "memfd_create waitid sched_getaffinity sched_setaffinity posix_fallocate fdatasync "
     "pidfd_open copy_file_range eventfd splice pipe2 setresuid setresgid getrandom "
-    "posix_fadvise O_TMPFILE O_PATH getxattr listxattr",
+    "posix_fadvise O_TMPFILE O_PATH",
     fcntl: "F_SETLEASE F_GETLEASE F_SETSIG F_SETPIPE_SZ F_GETPIPE_SZ F_ADD_SEALS",
     mmap: "MADV_HUGEPAGE MAP_POPULATE",
     psutil.Process: "rlimit cpu_affinity cpu_num ionice io_counters memory_maps",
@@ -95,6 +95,7 @@ for module, names in LINUX_ONLY.items():
     for name in names.split():
         if hasattr(module, name):
             delattr(module, name)
+tempfile._O_TMPFILE_WORKS = False
 os.stat = stat_without_proc
 resource.setrlimit, resource.getrusage = setrlimit_without_memory, getrusage_in_bytes
 sys.modules["_scproxy"] = proxies = types.ModuleType("_scproxy")  # urllib imports it on a Mac
