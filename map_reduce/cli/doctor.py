@@ -88,7 +88,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     if native.compiled is None:  # it is optional, so this is no problem
         advice = "install a C compiler and Python's headers, and then map-reduce again"
         if IS_WINDOWS:
-            advice = "install a wheel of map-reduce for Windows"
+            advice = "install Microsoft's C++ Build Tools, and then map-reduce again"
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
         yield CheckResult(
