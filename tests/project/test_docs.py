@@ -52,7 +52,7 @@ DIARY = re.compile(
 
 
 def name_of(page: Path) -> str:
-    return str(page.relative_to(ROOT).with_suffix(""))
+    return page.relative_to(ROOT).with_suffix("").as_posix()
 
 
 def each_page():
