@@ -8,7 +8,7 @@ cannot hold it. The *file kind* says what happens to the encoded values:
     parquet   They are cells. A file is written when the types of its columns are known.
     pickle    There are none: the script pickles many results at once.
 
-Tasks and the script look up their writers by the file kind. So a new format of text needs only its
+Tasks and the script use the same writer for a file kind. So a new format of text needs only its
 encoders, its row, and its name in ``OutputPart``.
 """
 

@@ -45,18 +45,18 @@ def contents(folder):
 def changed(monkeypatch):
     """For each staged file, whether the script had to change it."""
     files = {}
-    add, fetch = saving._NewFiles._add_staged, staged_files.Outlines.fetch
+    add, fetch = saving._add_staged, staged_files.Outlines.fetch
 
-    def add_and_note(self, staged, storage):
+    def add_and_note(new_files, staged, storage):
         files.update(dict.fromkeys((file.name for file in staged), False))
-        add(self, staged, storage)
+        add(new_files, staged, storage)
 
     def fetch_and_note(self, path):
         if path in self:
             files[self[path].file.name] = True
         fetch(self, path)
 
-    monkeypatch.setattr(saving._NewFiles, "_add_staged", add_and_note)
+    monkeypatch.setattr(saving, "_add_staged", add_and_note)
     monkeypatch.setattr(staged_files.Outlines, "fetch", fetch_and_note)
     return files.values()
 

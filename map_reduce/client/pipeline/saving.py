@@ -14,14 +14,7 @@ from map_reduce.client.inputs.finding.listing import encode_storage_options
 from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import open_parts
 from map_reduce.client.results.publishing import Destination
-from map_reduce.client.results.save import (
-    align_if_needed,
-    fetch_part,
-    gets_header,
-    part_name,
-    save_error,
-    save_task_files,
-)
+from map_reduce.client.results.save import NewFiles, finish_file
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.staged_files import (
     Outlines,
@@ -87,21 +80,30 @@ def save_parts(
 ) -> list[Any]:
     """Fetch each part that has items into its own file, and return the paths or addresses in order.
 
-    Without any items there is one empty file. Raises as :func:`save_task_files`.
+    Without any items there is one empty file. Raises as ``save.save_task_files``.
     """
     parts = [*parts]
     filled = [part for part in parts if part.records]
     if not filled:
         return save_items((), destination, format, header, partitions.partition_names(parts))
-    if not any(part.is_staged for part in filled) and not partitions.partition_names(filled):
-        rule = JOB if filled[0].is_as_job else PIPELINE
-        return save_task_files(filled, destination, format, session, header, rule)
     storage = Storage(options=encode_storage_options(storage_options))
-    with _NewFiles(destination, format).saving() as files:
+    files = NewFiles(destination, format, header, JOB if filled[0].is_as_job else PIPELINE)
+    staging_folders: set[str] = set()
+    with files.saving():
         for part in filled:
-            files.add_part(part, session, storage)
-        published = files.publish(header)
-    for folder in files.staging_folders:
+            if not (part.is_staged or partitions.partition_names([part])):
+                files.add_fetched(part, session)
+                continue
+            with closing(open_parts([part], session)) as outputs:
+                output, _ = next(outputs)
+                if part.is_staged:
+                    staged = msgpack_decoder(list[StagedFile]).decode(output.read())
+                    _add_staged(files, staged, storage)
+                    staging_folders.update(file.folder for file in staged)
+                else:
+                    _add_partitions(files, output)
+        published = files.publish()
+    for folder in staging_folders:
         remove_staging(folder, storage)
     return published
 
@@ -114,34 +116,29 @@ def save_items(
     partition_by: Sequence[str] = (),
 ) -> list[Any]:
     """Write items that this process has, as one task would. Raises OutputError."""
-    if partition_by:
-        items = iter(items)
-        if first := [*islice(items, 1)]:
-            with (
-                _NewFiles(destination, format).saving() as files,
-                _write_partitions(chain(first, items), format, partition_by) as output,
-            ):
-                files.add_partitions(output)
-                return files.publish(header)
+    items = iter(items)
+    first = [*islice(items, 1)]
+    if partition_by and not first:
         header = None  # a later save can append partitions only if this file is empty
-    with _NewFiles(destination, format).saving() as files:
-        files.add_items(items)
-        return files.publish(header)
+    files = NewFiles(destination, format, header, PIPELINE)
+    with files.saving():
+        if partition_by and first:
+            with _write_partitions(chain(first, items), format, partition_by) as output:
+                _add_partitions(files, output)
+        else:
+            name = files.new_part()
+            with closing(open_file_writer(format, files.paths[name], digests=False)) as writer:
+                _write(chain(first, items), item_encoder(format), writer)
+                files.add_written(name, writer)
+        return files.publish()
 
 
-def _write(
-    items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWriter, path: Path
-) -> OutputPart:
-    with closing(writer):
-        encoded = map(encode, items)
-        while values := list(islice(encoded, ITEMS_AT_A_TIME)):
-            writer.values += values
-            writer.keys += [None] * len(values)
-            writer.flush()
-        part = writer.finish()
-    if part.ref is None:
-        path.write_bytes(part.inline)
-    return part
+def _write(items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWriter) -> None:
+    encoded = map(encode, items)
+    while values := list(islice(encoded, ITEMS_AT_A_TIME)):
+        writer.values += values
+        writer.keys += [None] * len(values)
+        writer.flush()
 
 
 @contextmanager
@@ -151,73 +148,25 @@ def _write_partitions(
     """Yield the output that a task would write for these items."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-save-") as folder:
         path = Path(folder, "output")
-        writer = partitions.PartitionWriter(format, names, path, digests=False)
-        _write(items, partitions.partition_encoder(format, names), writer, path)
+        with closing(partitions.PartitionWriter(format, names, path, digests=False)) as writer:
+            _write(items, partitions.partition_encoder(format, names), writer)
+            finish_file(writer, path)
         with open(path, "rb") as output:
             yield output
 
 
-class _NewFiles:
-    """The files of one save, in order. Its methods are for the block of :meth:`saving`."""
+def _add_partitions(files: NewFiles, output: BinaryIO) -> None:
+    """Cut the output of a task into its files."""
+    for file in partitions.list_files(output):
+        name = files.new_part(file.folder)
+        partitions.copy_file(file, output, files.paths[name])
+        files.add(name, file.part)
 
-    def __init__(self, destination: Destination, format: str) -> None:
-        self.staging_folders: set[str] = set()
-        self._destination = destination
-        self._format = format
-        self._paths: dict[str, Path] = {}
-        self._parts: list[OutputPart] = []
-        self._outlines = Outlines()
 
-    @contextmanager
-    def saving(self) -> Iterator[_NewFiles]:
-        with self._destination:
-            try:
-                yield self
-            except OSError as error:
-                raise save_error(self._destination, error) from error
-
-    def add_items(self, items: Iterable[Any]) -> None:
-        path = self._new("")
-        writer = open_file_writer(self._format, path, digests=False)
-        self._parts.append(_write(items, item_encoder(self._format), writer, path))
-
-    def add_part(self, part: OutputPart, session: Session, storage: Storage) -> None:
-        """Add the files of a task."""
-        if not (part.is_staged or partitions.partition_names([part])):
-            fetch_part(part, self._new(""), session)
-            self._parts.append(part)
-            return
-        with closing(open_parts([part], session)) as outputs:
-            output, _ = next(outputs)
-            if part.is_staged:
-                self._add_staged(msgpack_decoder(list[StagedFile]).decode(output.read()), storage)
-            else:
-                self.add_partitions(output)
-
-    def add_partitions(self, output: BinaryIO) -> None:
-        """Cut the output of a task into its files."""
-        for file in partitions.list_files(output):
-            partitions.copy_file(file, output, self._new(file.folder))
-            self._parts.append(file.part)
-
-    def publish(self, header: Header) -> list[Any]:
-        """Give all files the same columns, and then their names."""
-        parts, format, outlines = self._parts, self._format, self._outlines
-        align_if_needed(self._paths.items(), parts, format, header, PIPELINE, outlines)
-        has_header = gets_header(parts, format, header, PIPELINE)
-        for name, path in self._paths.items():
-            self._destination.complete(name, has_header=has_header, staged=outlines.get(path))
-        return self._destination.publish()
-
-    def _add_staged(self, files: Iterable[StagedFile], storage: Storage) -> None:
-        for file in files:
-            path = self._new(file.partition)
-            path.write_bytes(file.outline)
-            self._outlines[path] = ReachableFile(file, storage)
-            self._parts.append(file.part)
-            self.staging_folders.add(file.folder)
-
-    def _new(self, folder: str) -> Path:
-        name = folder + part_name(len(self._paths), self._format)
-        self._paths[name] = self._destination.new(name)
-        return self._paths[name]
+def _add_staged(files: NewFiles, staged: Iterable[StagedFile], storage: Storage) -> None:
+    outlines = files.outlines = files.outlines or Outlines()
+    for file in staged:
+        name = files.new_part(file.partition)
+        files.paths[name].write_bytes(file.outline)
+        outlines[files.paths[name]] = ReachableFile(file, storage)
+        files.add(name, file.part)

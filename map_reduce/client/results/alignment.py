@@ -28,33 +28,36 @@ def align_parts(
     header: Header,
     rule: ColumnRule,
     outlines: Outlines | None = None,
+    known: Mapping[Path, FileColumns] | None = None,
 ) -> None:
-    """Align the files that tasks have written. Raises as :func:`align_csv`, and OutputError if the
-    files can have no common columns."""
+    """Replace the files with ones that have all columns, and CSV a header unless that is False.
+
+    Args:
+        known: the columns of the CSV files that this process has written.
+
+    Raises:
+        ConfigError: ``header`` has a wrong number of names.
+        OutputError: the files can have no common columns.
+        OSError: a file cannot be written.
+    """
+    outlines = outlines or Outlines()
     if look_up_format(format).kind == "parquet":
-        _align_parquet(files, rule, outlines or Outlines())
+        _align_parquet(files, rule, outlines)
     else:
-        columns = {path: _read_columns(path, part, rule) for path, part in files.items()}
-        align_csv(columns, format, header, rule, outlines)
+        columns = known or {path: _read_columns(path, part, rule) for path, part in files.items()}
+        _align_csv(columns, format, header, rule, outlines)
 
 
-def align_csv(
+def _align_csv(
     files: Mapping[Path, FileColumns],
     format: str,
     header: Header,
     rule: ColumnRule,
-    outlines: Outlines | None = None,
+    outlines: Outlines,
 ) -> None:
-    """Replace the files with ones that have all columns, and a header unless it is False.
-
-    Raises:
-        ConfigError: ``header`` has a wrong number of names.
-        OSError: a file cannot be written.
-    """
     layouts = [layout for written in files.values() for layout in written.layouts]
     names = name_columns(chain(*layouts, rule.least_columns), rule)
     first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
-    outlines = outlines or Outlines()
     for path, written in files.items():
         own_header = outlines[path].file.header if path in outlines else None
         keeps_header = rule.has_header and own_header == to_other_header(header)

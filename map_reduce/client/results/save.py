@@ -2,23 +2,27 @@
 
 If a job was started with ``save_as``, its tasks have already written the contents of the files
 (``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the
-copy is a hard link, if the file system allows it. :class:`Destination` makes the files appear,
-and deletes them after an error.
+copy is a hard link, if the file system allows it. Otherwise this process uses the writers of the
+tasks. Either way the files go through :class:`NewFiles`, as those of pipelines do.
+:class:`Destination` makes them appear, and deletes them after an error.
 """
 
 from __future__ import annotations
 
 import re
 import shutil
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec.structs import replace
 
 from map_reduce.client.results.fetch import ResultPairs, fetch_result
 from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import OutputError
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.reduce.output_writer import RESULT_WRITERS, CsvWriter, ResultWriter
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
@@ -27,26 +31,18 @@ from map_reduce.shipping.items import unpickle_next
 from map_reduce.system.files import delete_file, replace_file
 from map_reduce.system.paths import is_reserved_name
 from map_reduce.writers.columns import JOB, ColumnRule
-from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import (
-    FileKind,
     Header,
     file_ending,
     look_up_format,
     result_encoder,
     split_format,
 )
-from map_reduce.writers.text import encode_lines
 from map_reduce.writers.unwritable import unwritable_error
 
 if TYPE_CHECKING:
     from map_reduce.client.results.staged_files import Outlines
-
-NamedFiles = Iterable[tuple[str, Path]]
-"""The final names of files, and where they are written."""
-
-Encoder = Callable[[Path, ResultPairs], bytes]
-"""Returns the bytes that add these pairs to this file."""
+    from map_reduce.writers.csv_results import FileColumns
 
 T = TypeVar("T")
 
@@ -71,151 +67,23 @@ def save(
             file cannot be written.
         Exception: any exception that ``parts`` or ``by`` raises.
     """
-    form, packing = split_format(format)
-    files = _SCRIPT_WRITERS[look_up_format(form).kind](form)
-    if (header or form == "parquet") and by is None:  # readers need a file with the columns
-        parts = _at_least_one(parts, ())
-    with destination:
-        try:
-            written: NamedFiles
-            if by is None:
-                written = _write_by_part(parts, destination, format, files.encode)
-            else:
-                written = _write_by_key(parts, destination, format, files.encode, by).items()
-            for name, path in files.finish(written, header):
-                _compress(path, packing)
-                destination.complete(name, has_header=files.has_header)
-        except OSError as error:
-            raise save_error(destination, error) from error
-        return destination.publish()
+    files, add_pairs = NewFiles(destination, format, header, JOB), _pair_adder(format)
+    kind = look_up_format(format).kind
 
+    def write(name: str, batches: Iterable[ResultPairs]) -> None:
+        with closing(RESULT_WRITERS[kind](files.paths[name], format, digests=False)) as writer:
+            for pairs in batches:
+                add_pairs(writer, pairs)
+            files.add_written(name, writer)
 
-class _PlainFiles:
-    """Encodes results as text, or else as pickles. The files then need no change."""
-
-    has_header = False
-
-    def __init__(self, form: str) -> None:
-        self._line = result_encoder(form) if look_up_format(form).encoders else None
-
-    def encode(self, path: Path, pairs: ResultPairs) -> bytes:
-        line = self._line
-        if line is None:
-            return _pickle_pairs(pairs)
-        return encode_lines([line(key, value) for key, value in pairs])
-
-    def finish(self, written: NamedFiles, header: Header) -> NamedFiles:
-        return written
-
-
-class _CsvFiles:
-    """Keeps the columns of the rows, for the header."""
-
-    def __init__(self, form: str) -> None:
-        from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
-
-        self.has_header = False
-        self._form = form
-        self._line = result_encoder(form)
-        self._shapes: defaultdict[Path, RowShapes] = defaultdict(RowShapes)
-
-    def encode(self, path: Path, pairs: ResultPairs) -> bytes:
-        lines = [self._line(key, value) for key, value in pairs]
-        self._shapes[path].add(lines)
-        return encode_lines(lines)
-
-    def finish(self, written: NamedFiles, header: Header) -> NamedFiles:
-        written = [*written]
-        if header or any(shapes.has_names for shapes in self._shapes.values()):
-            from map_reduce.client.results.alignment import align_csv  # late: it imports csv
-
-            files = {path: self._shapes[path].summarize() for _, path in written}
-            align_csv(files, self._form, header, JOB)
-            self.has_header = header is not False
-        return written
-
-
-class _ParquetFiles:
-    """Writes pickles, and converts them when the types of all columns can be known."""
-
-    has_header = False
-
-    def __init__(self, form: str) -> None:
-        self.encode = _PlainFiles("pickle").encode
-
-    def finish(self, written: NamedFiles, header: Header) -> NamedFiles:
-        from map_reduce.writers.arrow_table import build_table  # late: few jobs save Parquet
-        from map_reduce.writers.parquet import align_schemas, write_parquet
-
-        def tables(path: Path) -> Iterator[Any]:
-            with open(path, "rb") as file:
-                while file.peek(1):
-                    pairs = unpickle_next(file)
-                    yield build_table([key for key, _ in pairs], [value for _, value in pairs])
-
-        written = [*written]
-        for _, path in written:
-            converted = path.with_name(f".{path.name}.parquet.unfinished")
-            try:
-                write_parquet(converted, partial(tables, path))
-                replace_file(converted, path)
-            finally:
-                delete_file(converted)
-        align_schemas([path for _, path in written])
-        return written
-
-
-_SCRIPT_WRITERS: dict[FileKind, type[_PlainFiles | _CsvFiles | _ParquetFiles]] = {
-    "text": _PlainFiles,
-    "csv": _CsvFiles,
-    "parquet": _ParquetFiles,
-    "pickle": _PlainFiles,
-}
-
-
-def _at_least_one(items: Iterable[T], default: T) -> Iterator[T]:
-    remaining = iter(items)
-    yield next(remaining, default)
-    yield from remaining
-
-
-def _write_by_part(
-    parts: Iterable[Iterable[ResultPairs]],
-    destination: Destination,
-    format: str,
-    encode: Encoder,
-) -> Iterator[tuple[str, Path]]:
-    """Yield the names and files. Each file is written when it is asked for."""
-    for number, part in enumerate(parts):
-        name = part_name(number, format)
-        path = destination.new(name)
-        with open(path, "wb") as file:
-            for pairs in part:
-                file.write(encode(path, pairs))
-        yield name, path
-
-
-def _write_by_key(
-    parts: Iterable[Iterable[ResultPairs]],
-    destination: Destination,
-    format: str,
-    encode: Encoder,
-    by: Callable[[Any], Any],
-) -> dict[str, Path]:
-    """Return the written files. Each is open only while pairs are added to it."""
-    paths: dict[str, Path] = {}
-    for part in parts:
-        for pairs in part:
-            groups: dict[str, ResultPairs] = {}
-            for pair in pairs:
-                groups.setdefault(str(by(pair[0])), []).append(pair)
-            for text, group in groups.items():
-                name = f"{file_name(text)}.{file_ending(format)}"
-                if name not in paths:
-                    paths[name] = destination.new(name)
-                with open(paths[name], "ab") as file:
-                    file.write(encode(paths[name], group))
-    return paths
+    with files.saving():
+        if by is None:  # readers need a file with the columns
+            for part in _at_least_one(parts, ()) if header or kind == "parquet" else parts:
+                write(files.new_part(), part)
+        else:
+            for name, path in _divide_by_key(parts, files, by).items():
+                write(name, _read_and_delete(path))
+        return files.publish()
 
 
 def save_task_files(
@@ -234,64 +102,166 @@ def save_task_files(
         ClusterError: no node that answers has a part.
         Exception: any exception that ``parts`` raises.
     """
-    listed: list[OutputPart] = []
-    if look_up_format(format).kind != "text":
-        parts = listed = [*parts]
-    with destination:
-        try:
-            written: NamedFiles = _fetch_parts(parts, destination, format, session)
-            if listed:
-                written = align_if_needed(written, listed, format, header, rule)
-            has_header = gets_header(listed, format, header, rule)
-            for name, _ in written:
-                destination.complete(name, has_header=has_header)
-        except OSError as error:
-            raise save_error(destination, error) from error
-        return destination.publish()
+    files = NewFiles(destination, format, header, rule)
+    with files.saving():
+        for part in parts:
+            files.add_fetched(part, session)
+        return files.publish()
 
 
-def gets_header(parts: list[OutputPart], format: str, header: Header, rule: ColumnRule) -> bool:
-    """Whether the aligned files of these parts begin with the names of their columns."""
-    if header is not None or not look_up_format(format).has_header:
-        return bool(header)
-    return rule.has_header or any(part.ends_with_columns for part in parts)
+class NewFiles:
+    """The files of one save, in order. Its methods are for the block of :meth:`saving`, and raise
+    as :func:`save_task_files`.
+
+    Attributes:
+        paths: where the file of each name is written.
+        outlines: those that stand for staged files.
+    """
+
+    def __init__(
+        self, destination: Destination, format: str, header: Header, rule: ColumnRule
+    ) -> None:
+        self.format = format
+        self.paths: dict[str, Path] = {}
+        self.outlines: Outlines | None = None
+        self._destination = destination
+        self._header = header
+        self._rule = rule
+        self._kind = look_up_format(format).kind
+        self._waiting: dict[str, OutputPart] = {}
+        self._columns: dict[Path, FileColumns] = {}
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Delete the files at the end of the block, unless they are published."""
+        with self._destination:
+            try:
+                yield
+            except OSError as error:
+                reason = error.strerror or error
+                raise OutputError(
+                    f"cannot save results in {self._destination}: {reason}"
+                ) from error
+
+    def new(self, name: str) -> Path:
+        """Begin a file, and return its path."""
+        self.paths[name] = self._destination.new(name)
+        return self.paths[name]
+
+    def new_part(self, folder: str = "") -> str:
+        """Begin the next numbered file, and return its name."""
+        name = f"{folder}part-{len(self.paths):05}.{file_ending(self.format)}"
+        self.new(name)
+        return name
+
+    def add(self, name: str, part: OutputPart) -> None:
+        """Note that a file is written. If it has columns, it waits for the others."""
+        if self._kind in ("csv", "parquet"):
+            self._waiting[name] = replace(part, inline=b"")
+        else:
+            self._complete(name, has_header=False)
+
+    def add_written(self, name: str, writer: ResultWriter) -> None:
+        """Finish the writer of a file, and add that."""
+        self.add(name, finish_file(writer, self.paths[name]))
+        if isinstance(writer, CsvWriter):  # a part has no room for rows of different forms
+            self._columns[self.paths[name]] = writer.summarize()
+
+    def add_fetched(self, part: OutputPart, session: Session) -> None:
+        """Add the file that a task has written."""
+        name = self.new_part()
+        fetch_part(part, self.paths[name], session)
+        self.add(name, part)
+
+    def publish(self) -> list[Any]:
+        """Give all files the same columns and their header, and then their names."""
+        parts = {self.paths[name]: part for name, part in self._waiting.items()}
+        has_names = any(part.ends_with_columns for part in parts.values())
+        header, rule = self._header, self._rule
+        if self._kind != "csv":
+            needs_alignment = len(parts) > 1
+        elif rule.has_header:
+            needs_alignment = len(parts) > 1 or header not in (None, True) or bool(self.outlines)
+        else:
+            needs_alignment = bool(header) or has_names
+        if needs_alignment:
+            from map_reduce.client.results.alignment import align_parts  # late: it imports csv
+
+            align_parts(parts, self.format, header, rule, self.outlines, self._columns)
+        by_default = self._kind == "csv" and (rule.has_header or has_names)
+        for name in self._waiting:
+            self._complete(name, has_header=by_default if header is None else bool(header))
+        return self._destination.publish()
+
+    def _complete(self, name: str, *, has_header: bool) -> None:
+        staged = self.outlines.get(self.paths[name]) if self.outlines else None
+        self._destination.complete(name, has_header=has_header, staged=staged)
 
 
-def align_if_needed(
-    written: NamedFiles,
-    parts: list[OutputPart],
-    format: str,
-    header: Header,
-    rule: ColumnRule,
-    outlines: Outlines | None = None,
-) -> NamedFiles:
-    """Give the files of these parts the same columns and their header. Raises as
-    :func:`save_task_files`."""
+def finish_file(writer: ResultWriter, path: Path) -> OutputPart:
+    """Finish a writer, and put even a small output at its path. Raises OutputError, OSError."""
+    try:
+        part = writer.finish()
+    except UserCodeFailure as failure:
+        if isinstance(failure.original, OutputError):
+            raise failure.original from failure.original.__cause__
+        raise
+    if part.ref is None:
+        path.write_bytes(part.inline)
+    return part
+
+
+def _pair_adder(format: str) -> Callable[[Any, ResultPairs], None]:
+    """Return the function that gives some results to the writer of this format."""
     kind = look_up_format(format).kind
-    if kind == "csv" and not rule.has_header:
-        is_needed = bool(header) or any(part.ends_with_columns for part in parts)
-    else:
-        is_needed = (kind != "text" and len(parts) > 1) or (
-            kind == "csv" and (header not in (None, True) or bool(outlines))
-        )
-    if is_needed:
-        from map_reduce.client.results.alignment import align_parts  # late: it imports csv
+    if kind == "pickle":
+        return lambda writer, pairs: writer.add_pickled([(_pickle(pairs, pairs), len(pairs))])
+    encode = result_encoder(split_format(format)[0])
 
-        written = [*written]
-        files = {path: part for (_, path), part in zip(written, parts, strict=True)}
-        align_parts(files, format, header, rule, outlines)
-    return written
+    def add(writer: ResultWriter, pairs: ResultPairs) -> None:
+        keys = [key for key, _ in pairs]
+        if kind == "parquet":  # its encoder only checks, and the table does that too
+            lists = keys, [value for _, value in pairs]
+            writer.add_pickled([(_pickle(lists, pairs), len(pairs))])
+        else:
+            writer.keys += keys
+            writer.values += [encode(key, value) for key, value in pairs]
+            writer.flush()
+
+    return add
 
 
-def _fetch_parts(
-    parts: Iterable[OutputPart], destination: Destination, format: str, session: Session
-) -> Iterator[tuple[str, Path]]:
-    """Yield the names and files. Each file is fetched when it is asked for."""
-    for number, part in enumerate(parts):
-        name = part_name(number, format)
-        path = destination.new(name)
-        fetch_part(part, path, session)
-        yield name, path
+def _at_least_one(items: Iterable[T], default: T) -> Iterator[T]:
+    remaining = iter(items)
+    yield next(remaining, default)
+    yield from remaining
+
+
+def _divide_by_key(
+    parts: Iterable[Iterable[ResultPairs]], files: NewFiles, by: Callable[[Any], Any]
+) -> dict[str, Path]:
+    """Begin the files, and return where the pairs of each wait. So only one file is open."""
+    waiting: dict[str, Path] = {}
+    for part in parts:
+        for pairs in part:
+            groups: dict[str, ResultPairs] = {}
+            for pair in pairs:
+                groups.setdefault(str(by(pair[0])), []).append(pair)
+            for text, group in groups.items():
+                name = f"{file_name(text)}.{file_ending(files.format)}"
+                if name not in waiting:
+                    path = files.new(name)
+                    waiting[name] = path.with_name(f".{path.name}.pairs.unfinished")
+                with open(waiting[name], "ab") as file:
+                    file.write(_pickle(group, group))
+    return waiting
+
+
+def _read_and_delete(path: Path) -> Iterator[ResultPairs]:
+    with open(path, "rb") as file:
+        while file.peek(1):
+            yield unpickle_next(file)
+    delete_file(path)
 
 
 def fetch_part(part: OutputPart, path: Path, session: Session) -> None:
@@ -317,10 +287,6 @@ def _take_ownership(path: Path) -> None:
         delete_file(copy)
 
 
-def save_error(destination: Destination, error: OSError) -> OutputError:
-    return OutputError(f"cannot save results in {destination}: {error.strerror or error}")
-
-
 def file_name(text: str) -> str:
     """Turn any text into a file name; different texts get different names.
 
@@ -339,29 +305,10 @@ def _escape(match: re.Match[str]) -> str:
     return "".join(f"%{byte:02X}" for byte in match[0].encode("utf-8", "surrogatepass"))
 
 
-def part_name(number: int, format: str) -> str:
-    return f"part-{number:05}.{file_ending(format)}"
-
-
-def _compress(path: Path, packing: str) -> None:
-    """Replace the file with a compressed one."""
-    if not packing:
-        return
-    packed = path.with_name(f".{path.name}.packed.unfinished")
-    pack = make_compressor(packing)
+def _pickle(value: Any, pairs: ResultPairs) -> bytes:
+    """Pickle a value that consists of these pairs. The error names one of them."""
     try:
-        with open(path, "rb") as source, open(packed, "wb") as file:
-            while data := source.read(1 << 20):
-                file.write(pack.compress(data))
-            file.write(pack.flush())
-        replace_file(packed, path)
-    finally:
-        delete_file(packed)
-
-
-def _pickle_pairs(pairs: ResultPairs) -> bytes:
-    try:
-        return dumps(pairs)
+        return dumps(value)
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything

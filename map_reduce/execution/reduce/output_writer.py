@@ -16,7 +16,7 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from msgspec.structs import replace
 
@@ -41,6 +41,9 @@ from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import FileKind, look_up_format, split_format
 from map_reduce.writers.text import encode_lines as bytes_of_lines
 from map_reduce.writers.text import result_to_lines
+
+if TYPE_CHECKING:
+    from map_reduce.writers.csv_results import FileColumns
 
 INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
@@ -248,9 +251,13 @@ class CsvWriter(TextWriter):
         self._shapes.add(values)
         return super()._encode(keys, values)
 
+    def summarize(self) -> FileColumns:
+        """Return the columns of the rows that are written."""
+        return self._shapes.summarize()
+
     def finish(self) -> OutputPart:
         self.flush()
-        columns = self._shapes.summarize()
+        columns = self.summarize()
         if self._shapes.has_names:
             self.add(0, columns.encode())
             return replace(super().finish(), ends_with_columns=True)
@@ -279,7 +286,7 @@ class TableWriter(ResultWriter):
                     yield load(file, "the results")
 
         size = self.bytes
-        path = self._path.with_name(f"{self._path.name}.parquet")
+        path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
         self._write_parquet(path, batches)
         self.bytes = path.stat().st_size
         replace_file(path, self._path)
@@ -309,6 +316,7 @@ RESULT_WRITERS: dict[FileKind, Callable[..., ResultWriter]] = {
     "text": TextWriter,
     "csv": CsvWriter,
     "parquet": TableWriter,
+    "pickle": TextWriter,
 }
 """The writers for the encoded results of a job."""
 
