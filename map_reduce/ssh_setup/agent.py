@@ -52,7 +52,7 @@ POLL_S = 0.05
 LOG_BYTES_MAX = 10 << 20
 
 KERNEL_SOURCES = "map_reduce/_kernel_sources"
-"""Where an installed package has the files of ``native/``; ``setup.py`` puts them there."""
+"""Where an installed package has the files of ``native/``; its build puts them there."""
 
 IS_COMPILED = "from map_reduce.util.native import compiled; print(compiled is not None)"
 
