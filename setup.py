@@ -4,10 +4,12 @@ The extension is optional. Without a compiler or Python's headers, the package i
 it, and does the same work in Python (map_reduce/util/native.py).
 """
 
+import shutil
 from glob import glob
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 MSVC_FLAGS = ["/std:c11", "/utf-8"]
 OTHER_FLAGS = ["-O3", "-fvisibility=hidden"]  # without -O3, counting line ends is not vectorised
@@ -20,8 +22,18 @@ class BuildWithFlags(build_ext):
         super().build_extension(extension)
 
 
+class BuildWithSources(build_py):
+    """Put the C sources into the package, so that ``map-reduce up`` can send them to hosts."""
+
+    def run(self) -> None:
+        super().run()
+        target = f"{self.build_lib}/map_reduce/_kernel_sources"
+        shutil.rmtree(target, ignore_errors=True)  # an earlier build can have other files
+        shutil.copytree("native", target, ignore=shutil.ignore_patterns("*[!ch]"))
+
+
 setup(
-    cmdclass={"build_ext": BuildWithFlags},
+    cmdclass={"build_ext": BuildWithFlags, "build_py": BuildWithSources},
     ext_modules=[
         Extension(
             "map_reduce._kernel",
